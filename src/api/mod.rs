@@ -3,6 +3,7 @@
 //! ```text
 //! routes                 maps the operations of `sagedb_openapi` to handlers
 //! handlers/              one file for each group of paths
+//! commands/              Redis commands as JSON
 //! query, headers, body   strict parsers for a request
 //! sender                 authenticates a request
 //! state                  what the handlers share: the backend, behind a check of rights
@@ -15,6 +16,7 @@
 //! been applied is never reported as refused. Unknown parameters are refused, never ignored.
 
 mod body;
+mod commands;
 mod console;
 mod cross_origin;
 mod error;
@@ -33,4 +35,4 @@ pub(crate) use error::{challenge_peer, refuse_unauthenticated};
 pub use handlers::upgrade::Rpc;
 pub use routes::{coordinator_router, replica_router};
 pub(crate) use routes::{peers_router, refusing_router};
-pub(crate) use sender::{AdmitClient, ClientAddress};
+pub(crate) use sender::AdmitClient;

@@ -21,6 +21,7 @@ use sagedb_types::http::PATH_STATUS;
 use sagedb_users::Users;
 use tracing::field::display;
 
+use crate::api::commands;
 use crate::api::console::{self, Console};
 use crate::api::error::{RequestAccess, refuse, refuse_unknown_path};
 use crate::api::handlers::upgrade;
@@ -69,6 +70,9 @@ pub fn coordinator_router<C: CoordinatorApi>(coordinator: Arc<C>, options: Optio
     let api = Api::new(coordinator, options);
     let kv = api.as_kv();
     kv_routes(&kv)
+        .add(&op::COMMAND, &kv, commands::command)
+        .add(&op::PIPELINE, &kv, commands::pipeline)
+        .add(&op::MULTI_EXEC, &kv, commands::transaction)
         .add(&op::SEARCH, &kv, search::search)
         .add(&op::LIST_INDEXES, &kv, indexes::list)
         .add(&op::CONSOLE, &Arc::new(Console::new()), console::console)
@@ -201,6 +205,12 @@ impl Routes {
                     sender.answer(login, handler(call)).await
                 };
                 let result = result.await;
+
+                // Redis commands are counted and logged one by one.
+                let result = match result {
+                    Ok(response) if operation.has_commands() => return response,
+                    result => result,
+                };
 
                 let response = result.unwrap_or_else(|error| {
                     counters.failed(error.code());

@@ -27,7 +27,7 @@ use sagedb_users::{DEFAULT_USER, Denial, Login, User, Users};
 
 use crate::api::error::invalid;
 use crate::api::headers::single;
-use crate::backend::{Permit, Pool};
+use crate::backend::{ClientSocket, Permit, Pool};
 
 /// The requests with a wrong token that one address may send in [`FAILURES_WINDOW`].
 const FAILURES_MAX: u32 = 10;
@@ -38,10 +38,6 @@ const ADDRESSES_MAX: usize = 4096;
 tokio::task_local! {
     static USER: (Login, Option<IpAddr>);
 }
-
-/// The address of a client, in the extensions of its requests.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ClientAddress(pub(crate) IpAddr);
 
 /// A callback that acquires a client slot, and returns whether the request may be served. The
 /// server adds the callback to the extensions of a request whose connection has no slot yet.
@@ -73,7 +69,7 @@ pub(super) struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Instant)>>);
 
 impl RequestSender {
     pub(super) fn of(request: &Request) -> Self {
-        let from = request.extensions().get::<ClientAddress>().map(|address| address.0);
+        let from = request.extensions().get::<Arc<ClientSocket>>().map(|socket| socket.remote.ip());
         Self { user: None, from }
     }
 

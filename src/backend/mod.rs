@@ -10,9 +10,11 @@
 //! ```
 //!
 //! The protocols also share their [`Options`], the [`Pool`]s that bound requests in flight, the
-//! `rights` that an operation needs, and the `download` of a backup.
+//! `rights` that an operation needs, and the `download` of a backup. Redis commands over HTTP pass
+//! from one protocol to the other as [`Commands`].
 
 mod backup;
+mod commands;
 mod counters;
 pub(crate) mod download;
 mod limiter;
@@ -55,6 +57,7 @@ use crate::metrics::Measured;
 use crate::watch::{Watch, Watcher};
 
 pub use backup::GroupBackup;
+pub use commands::{ClientSocket, CommandRequest, Commands, Delivery, ResultSink};
 pub use counters::RouterCounters;
 pub use limiter::ConcurrencyLimit;
 pub use options::{LoadStage, Options, ProcessStatistics};

@@ -8,6 +8,7 @@ use sagedb_base::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use sagedb_users::Users;
 use tokio_util::sync::CancellationToken;
 
+use crate::backend::commands::Commands;
 use crate::backend::counters::RouterCounters;
 use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
@@ -44,6 +45,8 @@ pub struct Options {
     pub unsent: OutputBuffers,
     /// The search indexes; `None` for the router of a replica.
     pub search: Option<Arc<dyn Search>>,
+    /// Executes Redis commands; `None` for the router of a replica.
+    pub commands: Option<Arc<dyn Commands>>,
     /// Why the process is not ready although the backend is.
     pub incomplete: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// How far the process is with its start.
@@ -105,6 +108,7 @@ impl Default for Options {
             scans: Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX)),
             unsent: OutputBuffers::default(),
             search: None,
+            commands: None,
             incomplete: Arc::new(|| None),
             load_stage: Arc::new(|| LoadStage::Done),
             load_meters: Arc::default(),

@@ -1,7 +1,7 @@
 //! Serves Redis clients, on the port that serves HTTP.
 //!
 //! ```text
-//! driver           runs a connection: the only user of its socket
+//! driver           runs a connection, or an HTTP request's commands: the only user of a socket
 //! connection       that socket, its parser, and the memory that it may take
 //! session          the rules of a connection, without I/O: login, database, MULTI, refusals
 //! commands         what the node executes itself, and how commands on keys reach their leaders
@@ -74,6 +74,7 @@ use crate::resp::session::COMMAND_BYTES_MAX;
 
 pub(crate) use self::activity::SLOW_ENTRIES_MAX;
 pub(crate) use self::advertising::{AdvertisingOptions, ClientEndpoint};
+pub(crate) use self::commands::{CLOSE_CONFIRMS_AFTER, DELIVERED_AFTER};
 pub(crate) use self::connection::parser::{
     INLINE_BYTES_MAX, is_http_request, split as split_inline,
 };
@@ -271,10 +272,15 @@ impl RespServer {
         let served =
             on_behalf_of(clients, Driver::new(client, socket, stopped).run(admit, refuse)).await;
 
-        // The process is about to exit, and the leaders would redeliver unconfirmed pops.
         if stopping.is_cancelled() {
-            self.node.deliveries.flush(&self.kv).await;
+            self.flush_deliveries().await;
         }
         served
+    }
+
+    /// Reports the confirmed pops now, because the process is about to exit. Otherwise the leaders
+    /// would redeliver them.
+    pub(crate) async fn flush_deliveries(&self) {
+        self.node.deliveries.flush(&self.kv).await;
     }
 }

@@ -1,9 +1,11 @@
 //! The Redis and Valkey commands that `SageDB` leaves out, and why. `docs/redis.md` lists them.
-//! Each kind of port also lacks those that its kind of Redis lacks.
+//! Each kind of port also lacks those that its kind of Redis lacks, and HTTP lacks a few more.
 
 use bytes::Bytes;
-use keyspace::command::Command;
+use keyspace::command::{Command, Run, Timeout};
+use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
+use sagedb_protocol::redis::Argv;
 use sagedb_users::channels::{SENTINEL_HELLO, reserved_error};
 
 /// An error quotes at most this many bytes of an argument.
@@ -162,6 +164,38 @@ const SENTINEL_PUBLIC: &[&str] =
 /// sets them up would overwrite those of the cluster.
 const SENTINEL_OTHERS: &[&str] = &["auth", "client", "command", "hello", "info", "quit"];
 
+/// The commands that an HTTP request can't have, because its connection ends with it.
+const NOT_OVER_HTTP: &[(&[&str], &str)] = &[
+    (&["auth", "hello"], "send the header Authorization"),
+    (&["select"], "add ?db=NUMBER to the URL"),
+    (&["multi", "exec", "discard"], "send a transaction to /multi-exec"),
+    (&["watch", "unwatch"], "use a script, or the conditions of /txn"),
+    (
+        &["subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe"],
+        "subscribe with a Redis client, or use GET /watch",
+    ),
+    (
+        &[
+            "asking",
+            "monitor",
+            "quit",
+            "readonly",
+            "readwrite",
+            "replconf",
+            "reset",
+            "sync",
+            "client caching",
+            "client import-source",
+            "client no-evict",
+            "client no-touch",
+            "client reply",
+            "client setname",
+            "client tracking",
+        ],
+        "it changes the connection; use a Redis client",
+    ),
+];
+
 /// The commands that a port has.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum CommandSet {
@@ -206,14 +240,8 @@ impl CommandSet {
 
 /// The error for a call, if it is one of [`UNSUPPORTED`] or [`UNSUPPORTED_MODULES`].
 pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
-    let is_called = |name: &str| {
-        let mut args = args.iter();
-        name.split(' ')
-            .all(|word| args.next().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes())))
-    };
-
     for (names, reason) in UNSUPPORTED {
-        if let Some(name) = names.iter().find(|name| is_called(name)) {
+        if let Some(name) = names.iter().find(|name| is_called(args, name)) {
             let what = if name.contains(' ') { "subcommand" } else { "command" };
             return Some(left_out(what, name, reason));
         }
@@ -228,6 +256,36 @@ pub(super) fn explain(args: &[Bytes]) -> Option<CommandError> {
         }
     }
     None
+}
+
+/// Refuses a call that blocks, subscribes or changes its connection.
+pub(super) fn check_over_http(args: &Argv) -> Result<(), CommandError> {
+    let refuse = |name: &str, advice: &str| {
+        Err(CommandError::error(format!("'{name}' is not available over HTTP: {advice}")))
+    };
+    let Some(command) = args.command() else { return Ok(()) };
+
+    // An invalid call doesn't block, and gets its usual error.
+    let blocks = |timeout: Timeout| matches!(timeout(&mut Args::new(args, 0)), Ok(Some(_)));
+    if command.check_arity(args).is_ok() && command.timeout.is_some_and(blocks) {
+        return refuse(command.name, "it blocks; poll instead, or use a Redis client");
+    }
+
+    if matches!(command.run, Run::Session) {
+        for (names, advice) in NOT_OVER_HTTP {
+            if let Some(name) = names.iter().find(|name| is_called(args, name)) {
+                return refuse(name, advice);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the first arguments are the words of `name`.
+fn is_called(args: &[Bytes], name: &str) -> bool {
+    let mut args = args.iter();
+    name.split(' ')
+        .all(|word| args.next().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes())))
 }
 
 /// Clients recognize the beginning of this text, and fall back to other commands.
@@ -247,7 +305,20 @@ fn unknown_command(args: &[Bytes]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use keyspace::command::Flag;
+
     use super::*;
+
+    #[test]
+    fn an_http_request_cannot_change_its_session() {
+        let flags = [Flag::SetsContext, Flag::Immediate, Flag::WhileSubscribed];
+        for command in keyspace::commands::all().filter(|command| command.name != "ping") {
+            if flags.into_iter().any(|flag| command.has(flag)) {
+                let args = Argv::new([command.name.into()].into());
+                assert!(check_over_http(&args).is_err(), "{}", command.name);
+            }
+        }
+    }
 
     #[test]
     fn each_is_documented() {

@@ -284,6 +284,7 @@ impl RunningServer {
             let clients = port.rpc(Arc::clone(&redis), port.stopping().clone());
             site.mount(resp::PATH_CLIENTS, peers_router(clients));
             port.siblings.set_clients(Arc::<RespServer>::downgrade(&redis));
+            api.commands = Some(Arc::<RespServer>::clone(&redis));
             site.add_redis(redis);
             site.mount("", coordinator_router(Arc::clone(&coordinator), api));
             tracing::info!(port = options.port, "coordinator serves");

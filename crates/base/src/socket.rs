@@ -202,6 +202,13 @@ impl SocketProbe {
         self.0.is_none() || has_ended == Some(false)
     }
 
+    /// Whether the peer has reset the connection, or the socket is gone. After an orderly close by
+    /// the peer alone, the kernel still knows its address.
+    pub fn is_reset(&self) -> bool {
+        let is_connected = self.with(|socket| Some(socket.stream.as_ref()?.peer_addr().is_ok()));
+        self.0.is_some() && is_connected != Some(true)
+    }
+
     /// The file descriptor of the socket, while it is open.
     pub fn descriptor(&self) -> Option<i32> {
         self.with(|socket| Some(socket.stream.as_ref()?.as_raw_fd()))

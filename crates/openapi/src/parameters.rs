@@ -46,7 +46,7 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         },
         "start": [bound, "The first key, inclusive; empty for no bound."],
         "end": [bound, "The end of the keys, exclusive; empty for no bound."],
-        "db": [{"type": "integer", "minimum": 0, "maximum": 15}, "Only keys of this Redis database."],
+        "db": [{"type": "integer", "minimum": 0, "maximum": 15}, "The Redis database of the keys."],
         "match": [{"type": "string"}, "Only keys of `db` that match this pattern, as in Redis's `SCAN`."],
         "raw": [flag, "Return the bare value, which may be any JSON."],
         "all": [flag, "Delete all keys; can't be combined with a prefix."],
@@ -139,6 +139,8 @@ static REQUEST_HEADERS: LazyLock<Json> = LazyLock::new(|| {
         "X-Sage-Shard": [r"(\*|[A-Za-z0-9._-]+)",
             "The shard whose keys the request must cover, or `*` for all shards. A server that \
              would cover other keys refuses the request."],
+        "Upstash-Encoding": ["[Bb][Aa][Ss][Ee]64",
+            "`base64`: all strings in replies are encoded, except for the status `OK`."],
         "Last-Event-ID": [format!("([A-Za-z0-9_-]*|{POSITIONS})"),
             "The same as `since`, and overrides it. Browsers send it when they reconnect."],
     })

@@ -31,7 +31,8 @@ const DESCRIPTION: &str = "The HTTP API of a sharded, Raft-replicated database t
     Redis. Paths with `GET` also have `HEAD`. Unknown parameters, and headers that an operation \
     does not support, are refused with `400`. Unknown paths return `404 not_found`, unknown \
     methods `405 method_not_allowed`. If the response to a write is neither `2xx` nor `504`, the \
-    write has not been and will not be applied.";
+    write has not been and will not be applied. Only a Redis command may have executed before \
+    `command_failed`, and has executed before `reply_dropped`.";
 
 /// The ways to authenticate. None is needed if the cluster has no users.
 const SECURITY: &[&str] = &["token", "name-and-token"];
@@ -53,7 +54,12 @@ pub(super) fn spec(served: &[&ApiOperation], base: &str) -> Json {
             "description": DESCRIPTION,
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
-        "tags": [{"name": "one key"}, {"name": "many keys"}, {"name": "the process"}],
+        "tags": [
+            {"name": "one key"},
+            {"name": "many keys"},
+            {"name": "Redis commands"},
+            {"name": "the process"},
+        ],
         "servers": [{"url": if base.is_empty() { "/" } else { base }}],
         "paths": paths,
         "components": {
@@ -79,7 +85,8 @@ fn describe(operation: &ApiOperation, is_replica: bool) -> Json {
     let mut responses = json!({});
     for (status, description, body, headers) in operation.responses {
         let mut headers = headers.to_vec();
-        if operation.is_on_keys() && ![PATH_SEARCH, PATH_INDEXES].contains(&operation.path) {
+        let is_search = [PATH_SEARCH, PATH_INDEXES].contains(&operation.path);
+        if operation.is_on_keys() && !is_search && !operation.has_commands() {
             headers.push("X-Sage-Index");
         }
         if operation.query.contains(&"consistency") {
@@ -235,6 +242,23 @@ fn schemas() -> Json {
     schemas["BatchAnswer"] =
         json!({"type": "object", "properties": {"results": results}, "required": ["results"]});
 
+    schemas["Command"] = json!({
+        "type": "array",
+        "minItems": 1,
+        "items": {"description": "a string, a number or a boolean"},
+        "description": "The name of a Redis command, and its arguments.",
+        "examples": [["SET", "greeting", "hello", "EX", 60]],
+    });
+    schemas["Commands"] = json!({"type": "array", "items": reference("Command")});
+    schemas["CommandResult"] = json!({
+        "type": "object",
+        "properties": {
+            "result": {"description": "the reply as in RESP2: null, an integer, a string or an array"},
+            "error": {"type": "string", "description": "instead of `result`: the error reply"},
+        },
+    });
+    schemas["CommandResults"] = json!({"type": "array", "items": reference("CommandResult")});
+
     // In Go, the values of all enums share one namespace, and `leader` is also a `Role`.
     let kinds = &mut schemas["ClusterEventKind"];
     let values = kinds["enum"].as_array().into_iter().flatten().filter_map(Json::as_str);
@@ -264,7 +288,7 @@ mod tests {
     #[test]
     fn every_code_of_the_code_is_in_the_document_and_no_other() {
         let one = [&op::GET_VALUE, &op::PUT_VALUE, &op::TOUCH, &op::INCR];
-        let others = [&op::TXN];
+        let others = [&op::TXN, &op::COMMAND];
         let more = [&op::WATCH, &op::CHANGE_MEMBERS, &op::RPC];
         let spec = spec(&[&one[..], &others, &more].concat(), "");
         let paths = spec["paths"].as_object().into_iter().flat_map(|paths| paths.values());

@@ -44,6 +44,7 @@ codes! {
     InvalidUtf8 = "invalid_utf8", 400, "a key, a parameter or a text value is not UTF-8";
     InvalidParameter = "invalid_parameter", 400, "a parameter or header is unknown, repeated or unsupported here, or has an invalid value";
     BadRequest = "bad_request", 400, "the request is malformed, or its body is incomplete";
+    CommandFailed = "command_failed", 400, "a Redis command has returned this error; as in Redis, a script may have written before it failed";
     Unauthorized = "unauthorized", 401, "a valid token is required";
     Forbidden = "forbidden", 403, "the user may not do this with these keys";
     CrossOrigin = "cross_origin", 403, "a web page of another site tried to make a change, or may have sent the request: a server without users must be addressed as `localhost` or by an IP address";
@@ -62,6 +63,7 @@ codes! {
     UnsupportedMediaType = "unsupported_media_type", 415, "the body is encoded, is a form with files, or is text that is not UTF-8";
     WrongShard = "wrong_shard", 421, "a replica was asked for a key that its shard does not own; `epoch` is the epoch of the shard's claim";
     IdempotencyKeyReused = "idempotency_key_reused", 422, "the idempotency key was used for another write";
+    ReplyDropped = "reply_dropped", 422, "the Redis command was executed, but its reply is too long, or needs `Upstash-Encoding: base64`";
     UpgradeRequired = "upgrade_required", 426, "the path is for processes of the cluster, which use another protocol";
     TooManyAttempts = "too_many_attempts", 429, "too many wrong tokens came from this address";
     Unavailable = "unavailable", 503, "the request can't be served now and was not executed";

@@ -27,6 +27,7 @@ use sagedb_types::ids::GroupId;
 use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
+use crate::backend::ClientSocket;
 use crate::coordinator::Coordinator;
 use crate::resp::unsupported::CommandSet;
 
@@ -56,11 +57,26 @@ pub(crate) struct ClientEndpoint {
     pub(crate) replica: Option<Arc<str>>,
     /// Whether it is the Sentinel port.
     pub(crate) is_sentinel: bool,
+    /// Whether the commands have arrived in an HTTP request.
+    pub(crate) is_http: bool,
     pub(crate) probe: SocketProbe,
     pub(crate) presence: Arc<Presence>,
 }
 
 impl ClientEndpoint {
+    /// The endpoint of an HTTP request, which counts as a client of the main port.
+    pub(super) fn of_request(socket: &ClientSocket) -> Self {
+        Self {
+            remote: socket.remote,
+            local: socket.local,
+            replica: None,
+            is_sentinel: false,
+            is_http: true,
+            probe: socket.probe.clone(),
+            presence: Arc::clone(&socket.presence),
+        }
+    }
+
     /// The value of `redis_mode`.
     pub(super) fn mode(&self) -> &'static str {
         match self.replica {

@@ -17,6 +17,9 @@
 //!
 //! A probe asks the kernel, because after a pause, the runtime fires timers before it sees a close.
 //!
+//! The pops of an HTTP request outlive its [`Client`], as a [`Delivery`]. The HTTP server collects
+//! the evidence for them.
+//!
 //! Other pops have no copy. One that has served a client who had already left is undone by a push.
 
 use std::collections::VecDeque;
@@ -43,15 +46,16 @@ use sagedb_types::timeouts::slow_disks::request_timeout;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::backend::Origin;
+use crate::backend::{Delivery, Origin};
 use crate::coordinator::Coordinator;
+use crate::resp::NodeState;
 use crate::resp::commands::Client;
 
 /// A reply counts as delivered if its connection is still open this long after the flush.
-pub(in crate::resp) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const DELIVERED_AFTER: Duration = Duration::from_secs(1);
 /// The close of a client that has left before its reply arrives within this time, also through
 /// a proxy.
-const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
+pub(crate) const CLOSE_CONFIRMS_AFTER: Duration = Duration::from_millis(250);
 /// The confirmations of this interval share a request. If the node dies meanwhile, their elements
 /// are delivered twice.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(20);
@@ -158,6 +162,29 @@ impl Deliveries {
 
         slow.sort_unstable();
         Unit::of_same_list(&slow).map(Unit::Extend).collect()
+    }
+
+    fn record_sent(&self, client: u64) {
+        let since = host::now();
+        self.update(|pops| {
+            let Some(pending) = pops.pending.get_mut(&client) else { return };
+            pending.sent.extend(pending.unsent.drain(..).map(|pop| Pop { since, ..pop }));
+        });
+    }
+
+    fn confirm_sent(&self, client: u64) {
+        self.update(|pops| {
+            let Some(pending) = pops.pending.get_mut(&client) else { return };
+            pops.delivered.extend(pending.sent.drain(..).map(|pop| pop.kept));
+        });
+    }
+
+    fn return_all(&self, client: u64) {
+        self.update(|pops| {
+            let Some(pending) = pops.pending.remove(&client) else { return };
+            let all = pending.sent.into_iter().chain(pending.unsent);
+            pops.undelivered.extend(all.map(|pop| pop.kept));
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut Pops)) {
@@ -280,9 +307,9 @@ impl Client {
     }
 
     /// If the reply is that of a kept pop, takes out the key of the copy, and records the pop as
-    /// unsent.
-    pub(super) fn receive_pop(&self, reply: &mut Reply) {
-        let Reply::Several(parts) = reply else { return };
+    /// unsent. Returns whether it was.
+    pub(in crate::resp) fn receive_pop(&self, reply: &mut Reply) -> bool {
+        let Reply::Several(parts) = reply else { return false };
         if let Some(Reply::Bulk(kept)) = parts.pop()
             && let Ok(kept) = Key::new(&kept[..])
         {
@@ -298,6 +325,15 @@ impl Client {
         }
 
         *reply = parts.pop().unwrap_or(Reply::Nil);
+        true
+    }
+
+    /// Returns the pop that was received last, because its reply won't be sent.
+    pub(in crate::resp) fn return_last_pop(&self) {
+        self.server.node.deliveries.update(|pops| {
+            let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
+            pops.undelivered.extend(pending.unsent.pop().map(|pop| pop.kept));
+        });
     }
 
     /// Returns the pops of a client that has left before their replies are sent. The client's last
@@ -322,11 +358,7 @@ impl Client {
 
         *self.has_unsent_pops.get_mut() = false;
         self.has_sent_pops = true;
-        let since = host::now();
-        self.server.node.deliveries.update(|pops| {
-            let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
-            pending.sent.extend(pending.unsent.drain(..).map(|pop| Pop { since, ..pop }));
-        });
+        self.server.node.deliveries.record_sent(self.about.id);
     }
 
     /// Whether the client has been sent kept pops since its last command.
@@ -338,10 +370,7 @@ impl Client {
     pub(in crate::resp) fn record_delivered(&mut self) {
         if self.has_sent_pops {
             self.has_sent_pops = false;
-            self.server.node.deliveries.update(|pops| {
-                let Some(pending) = pops.pending.get_mut(&self.about.id) else { return };
-                pops.delivered.extend(pending.sent.drain(..).map(|pop| pop.kept));
-            });
+            self.server.node.deliveries.confirm_sent(self.about.id);
         }
     }
 
@@ -358,11 +387,42 @@ impl Client {
     /// Returns what may not have reached a client whose connection has ended.
     pub(super) fn return_pops(&mut self) {
         if self.has_sent_pops || *self.has_unsent_pops.get_mut() {
-            self.server.node.deliveries.update(|pops| {
-                let Some(pending) = pops.pending.remove(&self.about.id) else { return };
-                let all = pending.sent.into_iter().chain(pending.unsent);
-                pops.undelivered.extend(all.map(|pop| pop.kept));
-            });
+            self.server.node.deliveries.return_all(self.about.id);
         }
+    }
+
+    /// Hands the pops of an HTTP request over to its response.
+    pub(in crate::resp) fn take_delivery(&mut self) -> Option<Arc<dyn Delivery>> {
+        self.return_unsent_if_closed();
+        if !mem::take(self.has_unsent_pops.get_mut()) {
+            return None;
+        }
+        Some(Arc::new(ResponsePops { node: Arc::clone(&self.server.node), client: self.about.id }))
+    }
+}
+
+/// The kept pops of an HTTP response.
+struct ResponsePops {
+    node: Arc<NodeState>,
+    client: u64,
+}
+
+impl Delivery for ResponsePops {
+    fn record_sent(&self) {
+        self.node.deliveries.record_sent(self.client);
+    }
+
+    fn confirm(&self) {
+        self.node.deliveries.confirm_sent(self.client);
+    }
+
+    fn is_confirmed(&self) -> bool {
+        !self.node.deliveries.pops.lock().pending.contains_key(&self.client)
+    }
+}
+
+impl Drop for ResponsePops {
+    fn drop(&mut self) {
+        self.node.deliveries.return_all(self.client);
     }
 }

@@ -54,7 +54,8 @@ pub(super) use self::blocking::wait_queue::WaitQueue;
 use self::caching::Caching;
 use self::clients::ClientInfo;
 pub(super) use self::clients::ClientTable;
-pub(super) use self::deliveries::{DELIVERED_AFTER, Deliveries};
+pub(super) use self::deliveries::Deliveries;
+pub(crate) use self::deliveries::{CLOSE_CONFIRMS_AFTER, DELIVERED_AFTER};
 pub(super) use self::feeds::Feeds;
 pub(super) use self::functions::describe_running_function;
 pub(super) use self::pubsub::{Barriers, Boundary, show_subscriptions, subscription_query};
@@ -112,6 +113,7 @@ impl Client {
         may_be_silent: Arc<AtomicBool>,
     ) -> Self {
         let id = server.client_id_base + server.last_client.fetch_add(1, Relaxed) + 1;
+        let pipeline = if endpoint.is_http { Pipeline::Request } else { Pipeline::Unwritten };
         Self {
             subscriber: Arc::new(Subscriber::new(&server.broker)),
             sender: Self::sender_of(&server, &Context::default()),
@@ -123,7 +125,7 @@ impl Client {
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,
-            pipeline: Pipeline::Unwritten,
+            pipeline,
             counts_until: OnceLock::new(),
             caching: None,
             shard: None,

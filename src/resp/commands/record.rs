@@ -1,11 +1,12 @@
 //! Counts commands, and logs slow and refused ones, as `api::routes` does for HTTP requests.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::logs::{Limit, REQUESTS, SlowLines};
-use sagedb_protocol::redis::Argv;
+use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::code::Code;
 use sagedb_types::host;
 use tracing::field::display;
@@ -14,6 +15,7 @@ use crate::metrics::OperationLabel;
 use crate::resp::activity::CommandSender;
 use crate::resp::commands::Client;
 use crate::resp::commands::clients::ClientInfo;
+use crate::resp::errors;
 
 /// At most five refused commands are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
@@ -39,13 +41,7 @@ impl Elapsed {
 
 impl Client {
     /// Records the reply to a command.
-    pub(in crate::resp) fn record(
-        &self,
-        args: &Argv,
-        elapsed: Elapsed,
-        reply: &Reply,
-        code: Option<Code>,
-    ) {
+    pub(in crate::resp) fn record(&self, args: &Argv, elapsed: Elapsed, result: &UnitResult) {
         static SLOW: SlowLines = SlowLines::unused();
         static REFUSED: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
 
@@ -53,7 +49,12 @@ impl Client {
         let command = args.command();
         let name = command.map_or("unknown", |command| command.name);
         let operation = OperationLabel::Redis(name);
-        let error = if let Reply::Error(text) = reply { Some(text) } else { None };
+        let code = errors::code(result);
+        let error = match result {
+            Ok(Reply::Error(text)) => Some(Cow::from(text)),
+            Ok(_) => None,
+            Err(error) => Some(error.clone().into_text().into()),
+        };
         let status = code.map_or(200, Code::status);
 
         let counters = &self.server.options.counters;
@@ -64,7 +65,7 @@ impl Client {
         let user = self.user().map(|user| &*user.name);
         let from = display(self.remote_ip());
         let activity = &self.server.activity;
-        activity.count(name, took, status, error.map(String::as_str));
+        activity.count(name, took, status, error.as_deref());
         if command.is_some() && self.context.login.is_some() {
             let ClientInfo { endpoint, name, .. } = &self.about;
             activity.log_if_slow(

@@ -77,7 +77,10 @@ impl Client {
         let is_glide = glide::is_glide(library);
         for (unit, result) in units.iter().zip(&mut executed) {
             if let Some(Ok(reply)) = result {
-                self.receive_pop(reply);
+                // Over HTTP, the driver does this once it knows which command the reply belongs to.
+                if !self.about.endpoint.is_http {
+                    self.receive_pop(reply);
+                }
                 if unit.may_publish() {
                     self.count_receivers(unit, reply);
                 }

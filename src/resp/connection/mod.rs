@@ -49,7 +49,7 @@ const READ_AHEAD_BYTES: usize = 256 * 1024;
 /// The most memory of the backlog, in bytes: half of the budget for all clients.
 const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A batch takes no further commands once it has this many, or this much memory in bytes.
-const BATCH_COMMANDS_MAX: usize = 1000;
+pub(super) const BATCH_COMMANDS_MAX: usize = 1000;
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The next input from a client.

@@ -1,8 +1,10 @@
 //! Runs a connection: feeds its [`Session`], executes the session's actions, and sends the replies.
 //!
 //! Only this module uses the client's socket. While a request is in flight, it also sends the
-//! client's messages, and notices if the client leaves.
+//! client's messages, and notices if the client leaves. [`http`] runs the commands of an HTTP
+//! request in the same way.
 
+mod http;
 mod link;
 mod muted;
 
@@ -31,7 +33,7 @@ use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use self::link::Link;
-use crate::backend::{Permit, RECEIVED};
+use crate::backend::{Permit, RECEIVED, ResultSink};
 use crate::executor::read::without_state;
 use crate::resp::commands::{
     Barriers, BlockSignals, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
@@ -195,7 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             };
 
             // Boxed, so that an idle connection stays small.
-            let mut executing = boxed_in_place(|| self.execute_batch(batch, &mut admit));
+            let mut executing = boxed_in_place(|| self.execute_batch(batch, &mut admit, None));
             let mut has_waited = false;
             let disconnect = poll_fn(|cx| {
                 let polled = executing.as_mut().poll(cx);
@@ -219,11 +221,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Executes commands that have arrived together. The last replies stay in the buffer.
+    /// Executes commands that have arrived together. The last replies stay in the buffer. With
+    /// `results`, they all go there instead.
     async fn execute_batch(
         &mut self,
         batch: CommandBatch,
         admit: &mut Option<impl Future<Output = bool>>,
+        mut results: Option<ResultSink<'_>>,
     ) -> io::Result<Option<Disconnect>> {
         self.now = host::now();
         let idle_until = self.link.socket.take_idle_until();
@@ -263,7 +267,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             self.client.describe_users(&mut self.node);
             let outcome = match self.session.poll(&self.node) {
                 Some(Action::Reply(answer)) => {
-                    self.reply(answer).await?;
+                    match &mut results {
+                        Some(results) => self.pass_result(answer, results).await,
+                        None => self.reply(answer).await?,
+                    }
                     continue;
                 }
                 Some(Action::Notify(notice)) => {
@@ -303,7 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
 
         self.client.record_transaction(self.session.transaction_size());
-        if !self.link.socket.has_input() {
+        if results.is_none() && !self.link.socket.has_input() {
             self.presence().record_answered();
         }
         self.release_memory();
@@ -315,6 +322,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Sends the replies to all commands that have executed.
     async fn flush(&mut self) -> io::Result<()> {
+        // An HTTP response is sent only as a whole.
+        if self.client.about.endpoint.is_http {
+            return Ok(());
+        }
+
         self.client.return_unsent_if_closed();
         self.link.flush().await?;
         if !self.link.socket.is_reset() {
@@ -354,6 +366,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Gives the next request its deadline, and returns the current time.
     fn begin_request(&mut self) -> Instant {
         let now = host::now();
+
+        // An HTTP client gets no replies yet, so nothing provokes the reset that ends a pipeline.
+        let endpoint = &self.client.about.endpoint;
+        if endpoint.is_http && !endpoint.probe.is_open() {
+            self.presence().record_reset(now);
+        }
+
         if !self.is_late {
             self.client.deadline = Deadline::sliding_from(now, request_timeout()).soft();
         }
@@ -629,11 +648,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Buffers a reply, unless the client has switched it off.
     async fn reply(&mut self, answer: Answer) -> io::Result<()> {
-        let Answer { args, result, was_executed, is_muted, is_alone } = answer;
-        let code = errors::code(&result);
-        if matches!(result, Err(CommandError::Unavailable(_))) {
-            self.record_refusal(&args);
-        }
+        self.record(&answer);
+        let Answer { result, is_muted, is_alone, .. } = answer;
 
         // `-LOADING` makes a client resend its whole pipeline. So only a command that was sent
         // alone gets that error, and only if no other command follows; see `session::pipelining`.
@@ -642,21 +658,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             _ => None,
         };
         let mut reply = result.unwrap_or_else(Reply::from);
-        let took = self.command_took.take().unwrap_or(self.units_took);
-        let took = if was_executed { took } else { Elapsed::default() };
-        self.client.record(&args, took, &reply, code);
         if let Some(loading) = loading
             && self.link.socket.has_paused().await
         {
             reply = loading;
         }
 
-        // A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
-        if self.now > self.yield_at {
-            yield_now().await;
-            self.yield_at = host::now() + TIME_SLICE;
-        }
-
+        self.yield_if_due().await;
         if is_muted {
             return Ok(());
         }
@@ -665,6 +673,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // one, which bounds their memory.
         let must_flush = self.link.socket.push(reply);
         if must_flush { self.link.flush().await } else { Ok(()) }
+    }
+
+    /// Passes on the result of a command of an HTTP request. A kept pop returns to its list if the
+    /// response has no place for its reply.
+    async fn pass_result(&mut self, mut answer: Answer, results: ResultSink<'_>) {
+        let is_kept_pop = answer.result.as_mut().is_ok_and(|reply| self.client.receive_pop(reply));
+        self.record(&answer);
+
+        let is_in_response = results(answer.result);
+        if is_kept_pop && !is_in_response {
+            self.client.return_last_pop();
+        }
+        self.yield_if_due().await;
+    }
+
+    /// Counts and logs a command that has its result.
+    #[inline]
+    fn record(&mut self, Answer { args, result, was_executed, .. }: &Answer) {
+        if matches!(result, Err(CommandError::Unavailable(_))) {
+            self.record_refusal(args);
+        }
+
+        let took = self.command_took.take().unwrap_or(self.units_took);
+        let took = if *was_executed { took } else { Elapsed::default() };
+        self.client.record(args, took, result);
+    }
+
+    /// A pipeline of CPU-heavy commands, such as `HSCAN`, must not starve other tasks.
+    async fn yield_if_due(&mut self) {
+        if self.now > self.yield_at {
+            yield_now().await;
+            self.yield_at = host::now() + TIME_SLICE;
+        }
     }
 
     /// Appends pending invalidations to the replies of a batch. They include those of the batch's

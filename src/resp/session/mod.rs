@@ -324,6 +324,15 @@ impl Context {
 }
 
 impl Session {
+    /// The session of a client that has authenticated elsewhere, or has no credentials.
+    pub(super) fn logged_in(login: Option<Login>) -> Self {
+        let mut session = Self::default();
+        if let Some(login) = login {
+            session.apply(Change::Login(login));
+        }
+        session
+    }
+
     /// Takes an event.
     ///
     /// # Panics

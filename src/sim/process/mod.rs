@@ -240,6 +240,7 @@ async fn serve_client(
             local: address,
             replica: None,
             is_sentinel: false,
+            is_http: false,
             probe: SocketProbe::SIMULATED,
             presence,
         };

@@ -604,6 +604,11 @@ impl Presence {
         tracing::warn!(%client, left_out, "dropped the writes of a client that has left");
     }
 
+    /// Whether [`Presence::record_dropped`] has counted a write of this client.
+    pub fn has_dropped(&self) -> bool {
+        self.has_dropped.load(Relaxed)
+    }
+
     /// Whether the connection was found closed after a gap. No further command may execute then.
     #[inline]
     pub fn has_left(&self) -> bool {

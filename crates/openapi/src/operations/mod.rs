@@ -5,6 +5,7 @@
 
 #![expect(missing_docs, reason = "each operation has a `summary`, and the fields are OpenAPI's")]
 
+mod commands;
 mod keys;
 
 use sagedb_types::code::Code;
@@ -19,6 +20,7 @@ use sagedb_types::http::{
     PATH_STATUS, PATH_STEP_TIME, PATH_TARGETS,
 };
 
+pub use self::commands::*;
 pub use self::keys::*;
 
 /// One method of one path.
@@ -70,6 +72,12 @@ impl ApiOperation {
         self.tag != PROCESS.tag
     }
 
+    /// Whether the operation executes Redis commands.
+    #[inline]
+    pub fn has_commands(&self) -> bool {
+        self.tag == COMMAND.tag
+    }
+
     /// Whether only users may use the operation, if there are users. The protocol between processes
     /// has certificates or a secret instead.
     #[inline]
@@ -87,7 +95,7 @@ impl ApiOperation {
     /// The errors that the operation can return.
     pub fn errors(&self) -> impl Iterator<Item = Code> {
         let accepts = |name| self.query.contains(&name) || self.headers.contains(&name);
-        let json = matches!(self.body, Content::Json(_));
+        let json = matches!(self.body, Content::Json(_)) && !self.has_commands();
 
         // Each row has a condition, and the errors that are possible if the condition holds.
         let groups: [(bool, &[Code]); 12] = [

@@ -54,6 +54,10 @@ pub const PATH_INCR: &str = "/kv/incr";
 pub const PATH_TXN: &str = "/txn";
 /// Executes several operations in one request.
 pub const PATH_BATCH: &str = "/batch";
+/// Several Redis commands.
+pub const PATH_PIPELINE: &str = "/pipeline";
+/// Several Redis commands, as one transaction.
+pub const PATH_MULTI_EXEC: &str = "/multi-exec";
 /// Lists or deletes a range of keys.
 pub const PATH_KEYS: &str = "/keys";
 /// Streams a backup, or a part of one.

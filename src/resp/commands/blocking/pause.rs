@@ -6,11 +6,13 @@
 //!
 //! The pause for a change of the primary, a *switchover*, begins between pipelines, because a
 //! client resends a whole pipeline. A client with an [`OpenPipeline`] goes on, and the switchover
-//! waits until that pipeline is answered. Neither kind of pause ends or extends the other.
+//! waits until that pipeline is answered. Neither kind of pause ends or extends the other. A
+//! switchover ignores HTTP requests, because their clients follow no Sentinel.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use keyspace::commands::wait_timeout;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::CommandError;
@@ -37,6 +39,7 @@ const SWITCHOVER_MAX: Duration = Duration::from_secs(10);
 pub(in crate::resp) struct Pause {
     last: watch::Sender<Pauses>,
     writes: TaskTracker,
+    http_writes: TaskTracker,
     /// Each open pipeline holds a clone, so the reference count shows how many there are.
     pipelines: OpenPipeline,
 }
@@ -60,13 +63,15 @@ pub(in crate::resp) enum Pipeline {
     Open { _guard: OpenPipeline },
     /// The same, but it took too long, so a switchover holds its further writes.
     Interrupted,
+    /// The commands of an HTTP request. They count as having written, so each gets a reply.
+    Request,
 }
 
 impl Pipeline {
     fn is_held_by(&self, pause: ClientPause) -> bool {
         match self {
             Self::Unwritten => true,
-            Self::Open { .. } => false,
+            Self::Open { .. } | Self::Request => false,
             Self::Interrupted => pause != ClientPause::Closing,
         }
     }
@@ -80,9 +85,17 @@ pub(in crate::resp) struct WritePermit {
 impl Default for Pause {
     fn default() -> Self {
         // A closed tracker still gives out tokens, and reports whenever none is left.
-        let writes = TaskTracker::new();
-        writes.close();
-        Self { last: watch::Sender::default(), writes, pipelines: OpenPipeline::default() }
+        let closed_tracker = || {
+            let tracker = TaskTracker::new();
+            tracker.close();
+            tracker
+        };
+        Self {
+            last: watch::Sender::default(),
+            writes: closed_tracker(),
+            http_writes: closed_tracker(),
+            pipelines: OpenPipeline::default(),
+        }
     }
 }
 
@@ -113,7 +126,7 @@ impl Pause {
     async fn wait_for_writes(&self) {
         tokio::select! {
             biased;
-            () = self.writes.wait() => {}
+            _ = join(self.writes.wait(), self.http_writes.wait()) => {}
             () = self.until_over(PauseMode::Write) => {}
         }
     }
@@ -173,8 +186,10 @@ impl Client {
         }
 
         // In this order, either the request sees the pause, or the pause sees the token.
-        let token = self.server.pause.writes.token();
-        let last = self.server.pause.last.borrow();
+        let pause = &self.server.pause;
+        let writes = if self.about.endpoint.is_http { &pause.http_writes } else { &pause.writes };
+        let token = writes.token();
+        let last = pause.last.borrow();
         let is_held = in_force(last.command).is_some()
             || in_force(last.switchover).is_some_and(|(pause, _)| self.pipeline.is_held_by(pause));
         if is_held { None } else { Some(WritePermit { _token: Some(token) }) }
@@ -188,7 +203,7 @@ impl Client {
 
     /// Records that the current pipeline writes.
     pub(in crate::resp) fn open_pipeline(&mut self) {
-        if !matches!(self.pipeline, Pipeline::Open { .. }) {
+        if matches!(self.pipeline, Pipeline::Unwritten | Pipeline::Interrupted) {
             self.pipeline = Pipeline::Open { _guard: self.server.pause.pipelines.clone() };
         }
     }

@@ -48,6 +48,22 @@ pub(crate) struct ParserLimits {
     pub(crate) is_authenticated: bool,
 }
 
+impl ParserLimits {
+    /// Checks the lengths of arguments that another parser has read.
+    pub(crate) fn check_arguments(self, args: &[Bytes]) -> Result<(), CommandError> {
+        if args.iter().any(|arg| arg.len() > self.argument_bytes) {
+            return Err(value_too_large(self.argument_bytes));
+        }
+        Ok(())
+    }
+}
+
+fn value_too_large(bytes_max: usize) -> CommandError {
+    CommandError::error(format!(
+        "value too large: at most {bytes_max} bytes are accepted (--max-value-size)"
+    ))
+}
+
 /// Why the parser returns no command.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum ParseError {
@@ -283,11 +299,7 @@ impl Parser {
         // Redis would accept the command, so our own limits only skip it, and keep the connection.
         let ParserLimits { argument_bytes, bytes: bytes_max, .. } = limits;
         if length > argument_bytes {
-            self.skip(|| {
-                CommandError::error(format!(
-                    "value too large: at most {argument_bytes} bytes are accepted (--max-value-size)"
-                ))
-            });
+            self.skip(|| value_too_large(argument_bytes));
         } else if bytes > bytes_max {
             self.skip(|| {
                 CommandError::error(format!(

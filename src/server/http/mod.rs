@@ -4,6 +4,8 @@
 //! [`connections`](super::connections) limits the number of connections, and how long they may be
 //! idle. A client that stops reading a response is disconnected.
 
+mod delivery;
+
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -23,9 +25,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_base::panics::contained;
-use sagedb_base::presence::{self, GAP_MIN, Presence};
+use sagedb_base::presence::{self, GAP_MIN};
 use sagedb_base::runtime::when_woken;
-use sagedb_base::socket::{KeepAlive, SocketProbe, has_backlog};
+use sagedb_base::socket::{KeepAlive, has_backlog};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::{Transport, is_upgrade};
 use sagedb_types::host;
@@ -39,10 +41,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
+use self::delivery::{Deliveries, Observed};
 use crate::api::{
-    AdmitClient, ClientAddress, challenge_peer, drain_unread_body, refuse_page,
-    refuse_unauthenticated,
+    AdmitClient, challenge_peer, drain_unread_body, refuse_page, refuse_unauthenticated,
 };
+use crate::backend::ClientSocket;
 use crate::resp::{ClientEndpoint, RespServer};
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
 use crate::server::listener::BoundPort;
@@ -177,9 +180,7 @@ async fn accept(
                 // An IPv6 socket shows IPv4 addresses as `::ffff:a.b.c.d`.
                 let addresses = [address, socket.local_addr().unwrap_or(address)]
                     .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
-                let from = ClientAddress(addresses[0].ip());
-                let accepted =
-                    Accepted { socket, tls: tls.clone(), addresses, from, is_local, since };
+                let accepted = Accepted { socket, tls: tls.clone(), addresses, is_local, since };
 
                 // If the client reads too slowly, the task ends, which drops the connection.
                 let too_slow = when_woken(connection.reader.too_slow.clone().cancelled_owned());
@@ -201,7 +202,6 @@ struct Accepted {
     tls: Option<Tls>,
     /// The client's address, then the server's.
     addresses: [SocketAddr; 2],
-    from: ClientAddress,
     is_local: bool,
     /// Since when the connection may have existed. Earlier outages of the server don't affect it.
     since: Instant,
@@ -220,7 +220,7 @@ enum RemoteKind {
 
 /// Detects the protocol of a connection, and serves the connection until it ends.
 async fn serve(
-    Accepted { socket, tls, addresses, from, is_local, since }: Accepted,
+    Accepted { socket, tls, addresses, is_local, since }: Accepted,
     site: Site,
     traffic: Traffic,
     stopping: CancellationToken,
@@ -249,27 +249,34 @@ async fn serve(
     };
     let presence = traffic.presence.add(probe.clone(), since);
 
+    let [remote, local] = addresses;
+
     // A port without a coordinator serves no Redis clients. There, hyper rejects their bytes.
     if protocol == WireProtocol::Redis
         && let Some(redis) = site.redis()
     {
-        let [remote, local] = addresses;
         let Site { replica, is_sentinel, .. } = site;
-        let endpoint = ClientEndpoint { remote, local, replica, is_sentinel, probe, presence };
+        let is_http = false;
+        let endpoint =
+            ClientEndpoint { remote, local, replica, is_sentinel, is_http, probe, presence };
         let serving = serve_redis(redis, socket, endpoint, &connection, &traffic);
         return Box::pin(serving).await;
     }
 
-    let [address, local] = addresses;
-    let remote = match (is_member, is_local) {
+    let client = Arc::new(ClientSocket { remote, local, probe, presence });
+    let kind = match (is_member, is_local) {
         (false, _) => RemoteKind::Client,
         (true, true) => RemoteKind::Local,
         (true, false) => RemoteKind::Anybody,
     };
+    let deliveries = Deliveries::default();
+    let socket = Observed { socket, deliveries: deliveries.clone() };
     let service = service_fn(async |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(from);
-        let responding = respond(&site, &connection, remote, local, &traffic, request);
-        while_present(&presence, address, &probe, responding).await
+        request.extensions_mut().insert(Arc::clone(&client));
+        let responding = respond(&site, &connection, kind, local, &traffic, request);
+        let mut response = while_present(&client, responding).await?;
+        deliveries.take_from(&mut response);
+        Ok::<_, Infallible>(response)
     });
 
     let http = http1::Builder::new()
@@ -302,7 +309,7 @@ async fn serve(
             http.as_mut().graceful_shutdown();
             match timeout(OBSERVER_TIMEOUT, http.as_mut()).await {
                 Ok(ended) => ended,
-                Err(_) if connection.is_client() || stopping.is_cancelled() => http.await,
+                Err(_) if connection.is_client() || stopping.is_cancelled() => http.as_mut().await,
                 // A slow reader without a client slot must not block new connections.
                 Err(_) => Ok(()),
             }
@@ -311,6 +318,15 @@ async fn serve(
 
     if let Err(error) = ended {
         tracing::debug!(%error, "a connection broke");
+    }
+
+    // `http` still holds the socket open.
+    let has_had_pops = Box::pin(deliveries.settle(&client.probe)).await;
+    if has_had_pops
+        && traffic.draining.is_cancelled()
+        && let Some(redis) = site.redis()
+    {
+        Box::pin(redis.flush_deliveries()).await;
     }
 }
 
@@ -358,9 +374,7 @@ fn prepare(socket: &TcpStream) -> io::Result<()> {
 
 /// Responds to a request, whose write is dropped if the client leaves during an outage.
 async fn while_present(
-    client: &Arc<Presence>,
-    address: SocketAddr,
-    probe: &SocketProbe,
+    ClientSocket { remote, probe, presence: client, .. }: &ClientSocket,
     responding: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
     // A request that has needed no read was pipelined, so the connection was not idle.
@@ -374,8 +388,9 @@ async fn while_present(
 
     if client.has_left() {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        if response.status().is_server_error() {
-            client.record_dropped(address);
+        // Dropped Redis commands are counted already.
+        if response.status().is_server_error() && !client.has_dropped() {
+            client.record_dropped(*remote);
         }
     }
     Ok(response)
