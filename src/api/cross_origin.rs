@@ -1,4 +1,4 @@
-//! Refuses requests of web pages from other sites.
+//! Decides what web pages of other origins may do.
 //!
 //! **Writes** (cross-site request forgery). Browsers let any page send simple requests to any
 //! address, including 127.0.0.1. The page can't read the response, but the write would take effect
@@ -8,9 +8,19 @@
 //! **All requests to a server that is open to its machine** (DNS rebinding). A page can have its
 //! own host name point to 127.0.0.1. To the browser, the server is then the page's site. But the
 //! request still names that host.
+//!
+//! **Allowed origins** (CORS, Fetch Standard §3.2) may read and write. But a page of another origin
+//! must send its own token: `Basic` credentials are removed, because the browser may have attached
+//! the login of the console.
 
-use axum::http::header::{HOST, ORIGIN};
-use axum::http::{HeaderMap, Method, Request, StatusCode, Uri};
+use std::str::FromStr;
+
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
+    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, HOST, ORIGIN, VARY, WWW_AUTHENTICATE,
+};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::Response;
 use sagedb_types::code::Code;
 use sagedb_types::error::WriteOutcome;
@@ -18,29 +28,161 @@ use sagedb_types::http::{PATH_HEALTH, PATH_READY};
 
 use crate::api::error::{RequestAccess, error_body, refuse};
 use crate::api::headers::single;
-use crate::api::response::json;
+use crate::api::response::{empty, json};
+use crate::api::sender::NeedsPassword;
 
-/// Returns a refusal if the request may come from a page of another site, or has two `Host`
-/// headers. With `is_local`, the request must name an IP address or `localhost`. Servers call this
-/// before the router.
-pub(crate) fn refuse_page<B>(request: &Request<B>, is_local: bool) -> Option<Response> {
-    if let Err(error) = single(request.headers(), &HOST) {
-        return Some(refuse(error, RequestAccess::of(request.method())));
+/// How long a browser may remember a preflight, in seconds.
+const PREFLIGHT_SECONDS: &str = "600";
+
+/// A value of `--allow-origin`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum AllowedOrigin {
+    /// As browsers send it, such as `http://localhost:5173`.
+    One(String),
+    /// Any origin except `null`, if the request has a password.
+    All,
+}
+
+impl FromStr for AllowedOrigin {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == "*" {
+            return Ok(Self::All);
+        }
+
+        // Browsers send neither a path, nor capitals, nor a default port.
+        let origin = text.strip_suffix('/').unwrap_or(text).to_ascii_lowercase();
+        let is_plain = |part: &str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._+:[]".contains(&byte);
+            !part.is_empty() && part.bytes().all(is_allowed)
+        };
+        let default_port = match origin.split_once("://") {
+            Some(("http", host)) if is_plain(host) => ":80",
+            Some(("https", host)) if is_plain(host) => ":443",
+            Some((scheme, host)) if is_plain(scheme) && is_plain(host) && scheme != "file" => "",
+            _ => return Err("an origin looks like http://localhost:5173, without a path; or is *"),
+        };
+        Ok(Self::One(origin.strip_suffix(default_port).unwrap_or(&origin).to_owned()))
+    }
+}
+
+/// The web page that has sent a request.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Page {
+    /// The request is from a page of this server, or from no page.
+    Own,
+    /// A page of this allowed origin.
+    Allowed { origin: HeaderValue, needs_password: bool },
+    /// Any other page. Its browser hides the response from it.
+    Foreign,
+}
+
+impl Page {
+    pub(crate) fn of<B>(request: &Request<B>, allowed: &[AllowedOrigin]) -> Self {
+        let headers = request.headers();
+        // A link to the console opens it as the user's own page.
+        let follows_link = request.method().is_safe()
+            && headers.get("sec-fetch-dest").is_some_and(|target| target == "document");
+        if follows_link || !is_cross_origin(headers) {
+            return Self::Own;
+        }
+
+        // Sandboxed frames and local files all have the origin `null`.
+        let Some(origin) = headers.get(ORIGIN).filter(|origin| *origin != "null") else {
+            return Self::Foreign;
+        };
+        let is_listed =
+            allowed.iter().any(|entry| matches!(entry, AllowedOrigin::One(one) if origin == one));
+        if is_listed || allowed.contains(&AllowedOrigin::All) {
+            Self::Allowed { origin: origin.clone(), needs_password: !is_listed }
+        } else {
+            Self::Foreign
+        }
     }
 
-    let error = if is_cross_origin(request.method(), request.headers()) {
-        "web pages of other sites can't write here; send the request from a server, or from a page \
-         with the same host and port"
-    } else if is_local && !is_health_check(request.uri()) && !names_machine(request.headers()) {
-        "this server has no users, so it must be addressed as localhost or by an IP address; \
-         otherwise a web page could reach it (sage node --insecure allows any name)"
-    } else {
-        return None;
-    };
+    /// Answers a preflight or a request that the page may not send, and prepares any other for the
+    /// router. With `is_local`, the request must name an IP address or `localhost`.
+    pub(crate) fn intercept<B>(
+        &self,
+        request: &mut Request<B>,
+        is_local: bool,
+    ) -> Option<Response> {
+        let method = request.method().clone();
+        if let Err(error) = single(request.headers(), &HOST) {
+            return Some(refuse(error, RequestAccess::of(&method)));
+        }
 
-    let outcome = if request.method().is_safe() { None } else { Some(WriteOutcome::NotApplied) };
-    let body = error_body(Code::CrossOrigin.as_str(), error, outcome);
-    Some(json(StatusCode::FORBIDDEN, &body))
+        let is_preflight = method == Method::OPTIONS
+            && request.headers().contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+        if *self == Self::Foreign && (is_preflight || !method.is_safe()) {
+            let origin = request.headers().get(ORIGIN).and_then(|origin| origin.to_str().ok());
+            let error = format!(
+                "pages of the origin {} may not call this server; add it to --allow-origin, or \
+                 send the request from a server",
+                origin.unwrap_or("null")
+            );
+            return Some(refuse_page(&method, &error));
+        }
+        if is_local && !is_health_check(request.uri()) && !names_machine(request.headers()) {
+            let error = "this server has no users, so it must be addressed as localhost or by an \
+                         IP address; otherwise a web page could reach it (sage node --insecure \
+                         allows any name)";
+            return Some(refuse_page(&method, error));
+        }
+
+        match self {
+            Self::Own => return None,
+            Self::Allowed { .. } if is_preflight => return Some(preflight(request.headers())),
+            Self::Allowed { needs_password: true, .. } => {
+                request.extensions_mut().insert(NeedsPassword);
+            }
+            Self::Allowed { needs_password: false, .. } | Self::Foreign => {}
+        }
+        if !request.headers().get_all(AUTHORIZATION).iter().all(is_bearer) {
+            request.headers_mut().remove(AUTHORIZATION);
+        }
+        None
+    }
+
+    /// Lets an allowed page read a response, including all of its headers.
+    pub(crate) fn finish(self, response: &mut Response) {
+        let headers = response.headers_mut();
+        if self != Self::Own {
+            // The browser must not ask its user for a login that wouldn't count.
+            headers.remove(WWW_AUTHENTICATE);
+        }
+        if let Self::Allowed { origin, .. } = self {
+            headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+            headers.append(VARY, HeaderValue::from_static("Origin"));
+        }
+    }
+}
+
+fn refuse_page(method: &Method, error: &str) -> Response {
+    let outcome = if method.is_safe() { None } else { Some(WriteOutcome::NotApplied) };
+    json(StatusCode::FORBIDDEN, &error_body(Code::CrossOrigin.as_str(), error, outcome))
+}
+
+/// Allows all methods and headers. The request itself is checked like any other.
+fn preflight(request: &HeaderMap) -> Response {
+    let mut response = empty(StatusCode::NO_CONTENT);
+    let headers = response.headers_mut();
+    let methods = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
+    headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
+    headers.insert(ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static(PREFLIGHT_SECONDS));
+
+    // A wildcard would not cover `Authorization`.
+    if let Some(wanted) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, wanted.clone());
+    }
+    response
+}
+
+fn is_bearer(authorization: &HeaderValue) -> bool {
+    let scheme = authorization.as_bytes().get(.."bearer ".len());
+    scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "))
 }
 
 /// Whether this is a load balancer's health check, which may use any host name.
@@ -64,12 +206,8 @@ fn names_machine(headers: &HeaderMap) -> bool {
     name == "localhost" || name.ends_with(".localhost")
 }
 
-/// Whether a browser has sent this request as a write from a page of another origin.
-fn is_cross_origin(method: &Method, headers: &HeaderMap) -> bool {
-    if method.is_safe() {
-        return false;
-    }
-
+/// Whether a browser has sent this request from a page of another origin.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         // `none`: the user typed the address.
         return site != "same-origin" && site != "none";
@@ -113,7 +251,27 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_from_other_sites_are_refused() {
+    fn an_origin_is_written_as_browsers_send_it() {
+        for (text, expected) in [
+            ("http://localhost:5173", Some("http://localhost:5173")),
+            ("HTTPS://App.Example:443/", Some("https://app.example")),
+            ("http://[::1]:80", Some("http://[::1]")),
+            ("https://app.example:80", Some("https://app.example:80")),
+            ("capacitor://localhost", Some("capacitor://localhost")),
+            ("null", None),
+            ("file://", None),
+            ("app.example", None),
+            ("https://*.example", None),
+            ("https://app.example/path", None),
+            ("", None),
+        ] {
+            let expected = expected.map(|origin| AllowedOrigin::One(origin.into()));
+            assert_eq!(text.parse().ok(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn browsers_reveal_pages_of_other_origins() {
         let host = ("host", "127.0.0.1:4000");
         let cases: &[(&[(&str, &str)], bool)] = &[
             (&[host], false),
@@ -128,15 +286,12 @@ mod tests {
             (&[host, ("sec-fetch-site", "same-site")], true),
             (&[host, ("sec-fetch-site", "cross-site"), ("origin", "http://127.0.0.1:4000")], true),
         ];
-        for (pairs, refused) in cases {
+        for (pairs, is_foreign) in cases {
             let pairs = pairs.iter().map(|(name, value)| {
                 (HeaderName::from_static(name), HeaderValue::from_static(value))
             });
             let headers: HeaderMap = pairs.collect();
-            for method in [Method::POST, Method::PUT, Method::DELETE] {
-                assert_eq!(is_cross_origin(&method, &headers), *refused, "{method} {headers:?}");
-            }
-            assert!(!is_cross_origin(&Method::GET, &headers), "{headers:?}");
+            assert_eq!(is_cross_origin(&headers), *is_foreign, "{headers:?}");
         }
     }
 }

@@ -8,7 +8,7 @@
 //! sender                 authenticates a request
 //! state                  what the handlers share: the backend, behind a check of rights
 //! response, error        responses and their headers
-//! cross_origin           refuses requests from web pages of other sites
+//! cross_origin           what web pages of other origins may do
 //! console/, openapi      the web page at /, /openapi.json and /docs
 //! ```
 //!
@@ -30,7 +30,7 @@ mod sender;
 mod state;
 
 pub(crate) use body::drain_unread_body;
-pub(crate) use cross_origin::refuse_page;
+pub(crate) use cross_origin::{AllowedOrigin, Page};
 pub(crate) use error::{challenge_peer, refuse_unauthenticated};
 pub use handlers::upgrade::Rpc;
 pub use routes::{coordinator_router, replica_router};

@@ -175,7 +175,7 @@ impl Routes {
     fn serve(mut self, operation: &'static ApiOperation, handler: Handler) -> Self {
         let counters = self.counters.clone();
         let failures = Arc::clone(&self.failures);
-        let users = if operation.needs_user() { self.users.clone() } else { None };
+        let users = self.users.clone();
 
         let handler = async move |request: Request| {
             let id = request_id(request.headers());
@@ -189,7 +189,10 @@ impl Routes {
                 // Parse the request, authenticate its sender, and run the handler as that user.
                 let result = async {
                     let mut call = ApiCall::of(request, operation)?;
-                    let Some(users) = &users else { return handler(call).await };
+                    let needs_user = operation.needs_user() || sender.needs_password;
+                    let Some(users) = users.as_ref().filter(|_| needs_user) else {
+                        return handler(call).await;
+                    };
 
                     // Inspection must work without a quorum, so it doesn't wait for the users.
                     if !operation.only_inspects() && !users.is_loaded() {

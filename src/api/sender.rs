@@ -39,6 +39,10 @@ tokio::task_local! {
     static USER: (Login, Option<IpAddr>);
 }
 
+/// In the extensions of a request that only a user with a password may send.
+#[derive(Clone, Copy)]
+pub(super) struct NeedsPassword;
+
 /// A callback that acquires a client slot, and returns whether the request may be served. The
 /// server adds the callback to the extensions of a request whose connection has no slot yet.
 #[derive(Clone)]
@@ -61,6 +65,8 @@ pub(super) struct RequestSender {
     /// The user. If the request had no valid token, this is only the user that it claimed.
     pub(super) user: Option<Arc<User>>,
     pub(super) from: Option<IpAddr>,
+    /// See [`NeedsPassword`].
+    pub(super) needs_password: bool,
 }
 
 /// For each address, how many requests had a wrong token, and when the first of them came.
@@ -70,7 +76,8 @@ pub(super) struct LoginFailures(Mutex<HashMap<IpAddr, (u32, Instant)>>);
 impl RequestSender {
     pub(super) fn of(request: &Request) -> Self {
         let from = request.extensions().get::<Arc<ClientSocket>>().map(|socket| socket.remote.ip());
-        Self { user: None, from }
+        let needs_password = request.extensions().get::<NeedsPassword>().is_some();
+        Self { user: None, from, needs_password }
     }
 
     /// Finds the user of a request. Returns `None` if the request has no credentials, and anonymous
@@ -84,7 +91,7 @@ impl RequestSender {
         let table = users.table();
         let given = authorization(headers).and_then(credentials);
 
-        let anonymous = table.anonymous();
+        let anonymous = if self.needs_password { None } else { table.anonymous() };
         // If no credentials are needed, those of an unknown user are meant for a proxy.
         let given = given.filter(|(name, _)| anonymous.is_none() || table.get(name).is_some());
         let Some((name, token)) = given else {
@@ -93,7 +100,9 @@ impl RequestSender {
             return Ok(if is_restricted { Some(login) } else { None });
         };
 
-        if let Some(login) = users.log_in(&name, token.as_bytes()).await? {
+        if let Some(login) = users.log_in(&name, token.as_bytes()).await?
+            && (login.account.requires_password() || !self.needs_password)
+        {
             return Ok(Some(login));
         }
 

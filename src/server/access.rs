@@ -14,6 +14,8 @@ use sagedb_rpc::PeerSecret;
 use sagedb_users::user::sha256;
 use sagedb_users::{UserTable, Users, seed};
 
+use crate::api::AllowedOrigin;
+
 /// The shortest secret, in bytes. An eavesdropper can test guesses offline.
 const SECRET_BYTES_MIN: usize = 16;
 /// The longest file with a secret, in bytes.
@@ -37,6 +39,8 @@ pub(crate) struct AccessOptions {
     /// The ACL file from which they were read.
     pub(crate) acl_file: Option<PathBuf>,
     pub(crate) peer_secret: Option<PathBuf>,
+    /// The origins whose web pages may call the API.
+    pub(crate) allowed_origins: Vec<AllowedOrigin>,
     /// Whether the server can never have peers. It refuses them then, also without a password.
     pub(crate) is_alone: bool,
 }

@@ -66,6 +66,7 @@ use crate::telemetry::Telemetry;
 pub(crate) use self::access::AccessOptions;
 pub(crate) use self::node::shard_names::{LearnedShards, ShardNames};
 pub(crate) use self::node::with_node;
+pub(crate) use crate::api::AllowedOrigin;
 pub(crate) use crate::coordinator::CoordinatorOptions;
 pub(crate) use crate::raft::{ReplicaOptions, Timing};
 pub(crate) use crate::resp::AdvertisingOptions;
@@ -400,6 +401,7 @@ fn traffic_of(options: &ServerOptions, listener: &BoundPort) -> Traffic {
         unsent: backend::OutputBuffers::within(max_memory),
         idle_timeout: options.idle_timeout,
         tls: listener.tls.clone(),
+        allowed_origins: options.access.allowed_origins[..].into(),
         ..Traffic::default()
     }
 }

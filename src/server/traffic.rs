@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::api::AllowedOrigin;
 use crate::backend::OutputBuffers;
 use crate::metrics::{Counter, Measured, MetricsReport};
 use crate::server::connections::{ConnectionLimiter, ConnectionState};
@@ -36,6 +37,8 @@ pub(super) struct Traffic {
     /// For Redis clients.
     pub(super) idle_timeout: Option<Duration>,
     pub(super) tls: Option<Tls>,
+    /// The origins whose web pages may call the API.
+    pub(super) allowed_origins: Arc<[AllowedOrigin]>,
     /// Set if peers must prove a secret.
     pub(super) peer_gate: Option<Arc<PeerGate>>,
 }

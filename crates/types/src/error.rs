@@ -254,7 +254,10 @@ pub enum Error {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum NotAllowed {
     /// `401`: the request has no valid token.
-    #[error("a valid token is required: Authorization: Bearer TOKEN, or Basic with name and token")]
+    #[error(
+        "a valid token is required: Authorization: Bearer TOKEN, or Bearer NAME:PASSWORD; or Basic, \
+         except from a page of another origin"
+    )]
     Login,
     /// `429`: the address has sent too many wrong tokens.
     #[error("too many wrong tokens from this address; try again in a minute")]

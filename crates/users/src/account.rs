@@ -45,6 +45,11 @@ impl Account {
         Ok(Self { user, is_on: false, accepts_any_password: false, passwords: Vec::new() })
     }
 
+    /// Whether a login needs the right password, unlike with `nopass`.
+    pub fn requires_password(&self) -> bool {
+        !self.accepts_any_password
+    }
+
     /// The account after these rules. The error names the first invalid one.
     pub(super) fn with(&self, rules: &[impl AsRef<[u8]>]) -> Result<Self, String> {
         let too_long = || format!("the rules of a user can have at most {RULES_BYTES_MAX} bytes");

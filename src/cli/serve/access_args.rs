@@ -6,7 +6,7 @@ use anyhow::ensure;
 use clap::Args;
 use sagedb_users::user::sha256;
 
-use crate::server::AccessOptions;
+use crate::server::{AccessOptions, AllowedOrigin};
 
 /// The passwords of clients, and the secret of peers.
 #[derive(Args, Debug)]
@@ -27,6 +27,10 @@ pub(crate) struct AccessArgs {
     /// servers need it if they have --requirepass or --users, but no TLS
     #[arg(long, env = "SAGE_PEER_SECRET_FILE", value_name = "FILE")]
     peer_secret_file: Option<PathBuf>,
+    /// The origins whose web pages may call the HTTP API, such as `http://localhost:5173`. `*`
+    /// allows all others, too, but only with the token of a user who has a password
+    #[arg(long, env = "SAGE_ALLOW_ORIGIN", value_name = "ORIGIN,ORIGIN", value_delimiter = ',')]
+    allow_origin: Vec<AllowedOrigin>,
 }
 
 impl AccessArgs {
@@ -43,6 +47,7 @@ impl AccessArgs {
             users: self.users.clone(),
             reseeds_users: self.reseed_users,
             peer_secret: self.peer_secret_file.clone(),
+            allowed_origins: self.allow_origin.clone(),
             ..AccessOptions::default()
         })
     }

@@ -42,9 +42,7 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use self::delivery::{Deliveries, Observed};
-use crate::api::{
-    AdmitClient, challenge_peer, drain_unread_body, refuse_page, refuse_unauthenticated,
-};
+use crate::api::{AdmitClient, Page, challenge_peer, drain_unread_body, refuse_unauthenticated};
 use crate::backend::ClientSocket;
 use crate::resp::{ClientEndpoint, RespServer};
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
@@ -417,10 +415,12 @@ async fn respond(
         request.extensions_mut().insert(admit);
     }
 
+    let page = Page::of(&request, &traffic.allowed_origins);
+    let is_local = remote == RemoteKind::Local && !is_peer;
     let mut response = if is_peer && remote == RemoteKind::Client {
         refuse_unauthenticated()
-    } else if let Some(refusal) = refuse_page(&request, remote == RemoteKind::Local && !is_peer) {
-        refusal
+    } else if let Some(response) = page.intercept(&mut request, is_local) {
+        response
     } else if is_peer && let Some(gate) = &traffic.peer_gate {
         match gate.admit(request.headers(), local) {
             Ok(proof) => {
@@ -433,6 +433,8 @@ async fn respond(
     } else {
         Service::call(&mut router, request).await?
     };
+
+    page.finish(&mut response);
 
     // Ask the client to close a connection that can't get a slot, or whose server is stopping.
     if (!is_peer && connection.lacks_slot()) || traffic.draining.is_cancelled() {
