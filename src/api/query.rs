@@ -140,7 +140,7 @@ impl QueryParams {
         match self.text("consistency") {
             None | Some("linearizable") => Ok(Consistency::Linearizable),
             Some("stale") => Ok(Consistency::Stale),
-            Some(_) => Err(invalid("consistency", "unknown; linearizable or stale")),
+            Some(_) => Err(invalid("consistency", "must be linearizable or stale")),
         }
     }
 
@@ -155,18 +155,20 @@ impl QueryParams {
             None | Some("cluster") => Ok(Merge::Cluster),
             Some("file") => Ok(Merge::File),
             Some("newest") => Ok(Merge::Newest),
-            Some(_) => Err(invalid("merge", "unknown; cluster, file or newest")),
+            Some(_) => Err(invalid("merge", "must be cluster, file or newest")),
         }
     }
 
     /// A flag, `false` by default.
     pub(super) fn flag(&self, name: &str) -> Result<bool, Error> {
         match self.text(name) {
-            None | Some("false") => Ok(false),
+            None => Ok(false),
             // `?raw` may be meant as true, but `?all=$UNSET` must not delete all keys.
             Some("") => Err(invalid(name, "needs a value; true or false")),
-            Some("true") => Ok(true),
-            Some(_) => Err(invalid(name, "unknown; true or false")),
+            // Python writes `True`.
+            Some(text) if text.eq_ignore_ascii_case("true") => Ok(true),
+            Some(text) if text.eq_ignore_ascii_case("false") => Ok(false),
+            Some(_) => Err(invalid(name, "must be true or false")),
         }
     }
 

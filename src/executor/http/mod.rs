@@ -149,8 +149,15 @@ fn holds(
     read_budget: &mut usize,
 ) -> Result<bool, EarlyExit> {
     let item = db.item(key)?;
-    if let (Predicate::Value(_), Some(item)) = (predicate, item) {
-        charge(db, read_budget, item)?;
+    match (predicate, item) {
+        (Predicate::Value(_), Some(item)) => charge(db, read_budget, item)?,
+        // Otherwise the text `10` would look like a counter that is too low.
+        (Predicate::Min(_) | Predicate::Max(_), Some(item))
+            if item.value.as_integer().is_none() =>
+        {
+            return Err(OpError::NotAnInteger.into());
+        }
+        _ => {}
     }
     Ok(predicate.holds(item))
 }

@@ -9,7 +9,7 @@ pub enum OpError {
     #[error("the key has no value")]
     NoValue,
     /// The value is not an integer of 64 bits.
-    #[error("the value is not a JSON integer of 64 bits")]
+    #[error("the value is not a JSON integer of 64 bits, and text doesn't count as one")]
     NotAnInteger,
     /// The sum would not fit into 64 bits.
     #[error("the sum would not be an integer of 64 bits")]
