@@ -34,7 +34,7 @@ const TABLES = {
   },
 };
 
-/** The open collection: the server's page of it, and the ranks at which shown pages began. */
+/** The open collection: the server's page of it, the ranks at which shown pages began, and the shown rows. */
 let collection = null;
 
 /** The number of elements in a value that may be only the first page. */
@@ -61,12 +61,39 @@ function showElements() {
   // A page of a stream may repeat the group and the consumer of its first pending entry.
   const shown = loaded.slice(start - from, end === to ? undefined : end - from);
   const text = (cell) => readable(String(cell).slice(0, EXCERPT_BYTES));
-  collection.end = end;
-  show(byId("rows"), table(columns, shown.map((row) => row.map(text))));
+  Object.assign(collection, { end, rows: shown });
+
+  const isEditable = value.type in ELEMENT_EDITS && isText(value.key);
+  const cells = (row, at) => [...row.map(text), ...(isEditable ? [editButton(row, at)] : [])];
+  show(byId("rows"), table(isEditable ? [...columns, ""] : columns, shown.map(cells)));
+  byId("add-element").hidden = !isEditable;
+
   const [first, last, count] = [Math.min(start + 1, end), end, all].map(EXACT.format);
   show(byId("rows-state"), `${first} to ${last} of ${count}`);
   byId("previous").disabled = start === 0;
   byId("next").disabled = end >= all;
+}
+
+/** Binary elements stay read-only, and so do those whose line breaks a text field would change. */
+function editButton(row, at) {
+  const fitsField = (cell) => isText(cell) && cell.length <= EDIT_BYTES_MAX && !/\r(?!\n)/.test(cell);
+  const hasOneKindOfBreak = (cell) => !cell.includes("\r\n") || !/(?<!\r)\n/.test(cell);
+  if (!row.map(String).every((cell) => fitsField(cell) && hasOneKindOfBreak(cell))) {
+    return element("span", { class: "quiet" }, "read-only");
+  }
+  return element("button", { type: "button", "data-row": at }, "Edit");
+}
+
+/** Loads the open collection again, and stays on its page if that still exists. */
+async function reloadElements() {
+  const { value: old, starts } = collection;
+  const value = await readValue(old.key);
+  if (old.key !== openedKey) return;
+  load(value ?? noValue());
+  if (value?.type !== old.type) return;
+
+  const count = elementCount(value.type, value.text, value.page?.[2]);
+  await turnTo(starts.filter((start) => start < count));
 }
 
 /** Shows the page that begins at the last of these ranks. */

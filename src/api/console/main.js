@@ -9,7 +9,14 @@ const POLLED_GROUPS = 50;
 /** The longest wait for an answer, in milliseconds. */
 const POLL_TIMEOUT_MS = 4000;
 
-const VIEWS = { cluster: () => {}, data: showData, query: showSearch, live: showLive };
+const VIEWS = {
+  cluster: () => {},
+  data: showData,
+  query: showSearch,
+  live: showLive,
+  commands: showCommandLine,
+  clients: () => pollClients(),
+};
 
 /** The address that is shown. */
 let route = "";
@@ -62,6 +69,7 @@ async function pollOnce() {
     send("GET", "cluster", { timeout: "2s" }, options).then((response) => response.json()),
     pollTelemetry(options),
     pollSlowLog(options),
+    pollClients(options),
   ]);
   const isOffline = cluster.reason?.status === 0;
   showOffline(isOffline);

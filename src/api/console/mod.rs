@@ -8,16 +8,20 @@
 //! names.js     keys as Redis clients see them
 //! json.js      splits and indents JSON without changing a number or the order of keys
 //! api.js       requests to this server
+//! redis.js     Redis commands, and their replies
 //! cluster.js   the Cluster view: problems, groups, nodes
 //! telemetry.js  the charts and the events in that view
 //! activity.js  the busiest commands and the slow log in that view
 //! elements.js  a collection as a table with pages
 //! data.js      the Data view: the list of keys
 //! editor.js    the editor of one key beside it
+//! element_editor.js  the editor of one element of a collection
 //! indexes.js   the list of indexes in the Search view, and the schema of one
 //! hits.js      the hits in that view, as a table
 //! search.js    the Search view: a query on an index
 //! live.js      the Live view: changes as they happen
+//! command_line.js  the Commands view
+//! clients.js   the Clients view
 //! main.js      the address bar, and the regular requests
 //! ```
 //!
@@ -43,22 +47,26 @@ use crate::api::response::{json, plain, set};
 const PAGE: &str = include_str!("index.html");
 const STYLE: (&str, &str) = ("console.css", include_str!("console.css"));
 /// In the order in which the page runs them.
-const SCRIPTS: [(&str, &str); 16] = [
+const SCRIPTS: [(&str, &str); 20] = [
     ("dom.js", include_str!("dom.js")),
     ("format.js", include_str!("format.js")),
     ("names.js", include_str!("names.js")),
     ("json.js", include_str!("json.js")),
     ("api.js", include_str!("api.js")),
+    ("redis.js", include_str!("redis.js")),
     ("cluster.js", include_str!("cluster.js")),
     ("telemetry.js", include_str!("telemetry.js")),
     ("activity.js", include_str!("activity.js")),
     ("elements.js", include_str!("elements.js")),
     ("data.js", include_str!("data.js")),
     ("editor.js", include_str!("editor.js")),
+    ("element_editor.js", include_str!("element_editor.js")),
     ("indexes.js", include_str!("indexes.js")),
     ("hits.js", include_str!("hits.js")),
     ("search.js", include_str!("search.js")),
     ("live.js", include_str!("live.js")),
+    ("command_line.js", include_str!("command_line.js")),
+    ("clients.js", include_str!("clients.js")),
     ("main.js", include_str!("main.js")),
 ];
 
@@ -110,7 +118,7 @@ mod tests {
     use super::*;
 
     /// The largest page, in bytes.
-    const PAGE_BYTES_MAX: usize = 100_000;
+    const PAGE_BYTES_MAX: usize = 130_000;
 
     #[test]
     fn the_console_is_one_small_page_without_external_parts() {

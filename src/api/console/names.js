@@ -31,7 +31,7 @@ function databaseOf(key) {
 
 /** The name of a key within its database. */
 function nameOf(key) {
-  return readable(key.replace(/[\u{10ff00}-\u{10ff7f}]/gu, "")) || '""';
+  return readable(redisNameOf(key)) || '""';
 }
 
 /** The name, with the database unless that is 0. */
@@ -42,4 +42,14 @@ function fullNameOf(key) {
 /** The key for a name that the user has typed. */
 function keyIn(database, name) {
   return `${database ? String.fromCodePoint(ESCAPES + database) : ""}${name}`;
+}
+
+/** Whether a text has no escaped bytes, so that a command can send it. */
+function isText(text) {
+  return !/[\u{10ff80}-\u{10ffff}]/u.test(text);
+}
+
+/** A key without its database. If that is text, a command can name the key. */
+function redisNameOf(key) {
+  return key.replace(/[\u{10ff00}-\u{10ff7f}]/gu, "");
 }
