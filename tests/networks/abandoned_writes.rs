@@ -51,6 +51,7 @@ impl Abandoned {
     fn all_kinds(prefix: &str) -> Vec<Self> {
         let write = |kind: &str, request: &str| Self::new(&format!("{prefix}-{kind}"), request);
         let txn = format!(r#"{{"then":[{{"op":"put","key":"{prefix}-txn","value":"old"}}]}}"#);
+        let set = |kind: &str| format!(r#"["SET","{prefix}-{kind}","old"]"#);
         vec![
             write("set", "SET $key old\r\n"),
             write("multi", "MULTI\r\nSET $key old\r\nEXEC\r\n"),
@@ -64,6 +65,12 @@ impl Abandoned {
             write("put", &http("PUT /kv?key=$key", "\"old\"")),
             write("delete", &http("DELETE /kv?key=$key", "")),
             write("txn", &http("POST /txn", &txn)),
+            write("command", &http("POST /", &set("command"))),
+            write(
+                "pipeline",
+                &http("POST /pipeline", &format!(r#"[["PING"],{}]"#, set("pipeline"))),
+            ),
+            write("multi-exec", &http("POST /multi-exec", &format!("[{}]", set("multi-exec")))),
         ]
     }
 
@@ -147,7 +154,8 @@ fn a_frozen_node_drops_the_writes_of_departed_clients() {
                 client.send(&write.request);
             }
             patient.send(&format!("INCR {role:?}"));
-            let mut patient_http = Raw::sending(&url, http("PUT /kv?key=patient", "1"));
+            let mut patient_http = [("PUT /kv?key=patient", "1"), ("POST /", r#"["INCR","n"]"#)]
+                .map(|(target, body)| Raw::sending(&url, http(target, body)));
 
             sleep(GAP).await;
             drop(departed);
@@ -155,7 +163,9 @@ fn a_frozen_node_drops_the_writes_of_departed_clients() {
             cluster.signal(victim, Signal::CONT);
 
             assert_eq!(patient.next(), ":1");
-            patient_http.expect("HTTP/1.1 200");
+            for client in &mut patient_http {
+                client.expect("HTTP/1.1 200");
+            }
             assert_none_was_late(&cluster, &writes).await;
         }
     });
@@ -476,7 +486,7 @@ async fn a_frozen_lone_node_drops_the_writes_of_departed_clients() {
         // Whether an executed write comes last is chance, so each must have been dropped. The
         // client of a blocking command may get no reply.
         let replies = client.rest();
-        let is_dropped = replies.contains("-UNAVAILABLE ") || replies.starts_with("HTTP/1.1 503");
+        let is_dropped = replies.contains("UNAVAILABLE ") || replies.starts_with("HTTP/1.1 503");
         let is_cancelled = replies.is_empty() && write.request.starts_with("BLMOVE");
         assert!(is_dropped || is_cancelled, "{:?}: {replies:?}", write.request);
 

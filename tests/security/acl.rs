@@ -197,6 +197,8 @@ const ROUTES: &[(&str, &str, &str)] = &[
 /// The paths that every user may read. They show no keys.
 const OPEN_PATHS: &str = "/ /cluster /docs /health /members /metrics /metrics/targets /openapi.json \
                           /ready /ring /route /telemetry";
+/// `tests/http/commands/rights.rs` has these.
+const COMMAND_ROUTES: [&str; 3] = ["POST /", "POST /pipeline", "POST /multi-exec"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_http_route_bypasses_a_denied_command_or_key() {
@@ -206,7 +208,8 @@ async fn no_http_route_bypasses_a_denied_command_or_key() {
     for (path, methods) in document["paths"].as_object().expect("paths") {
         for method in methods.as_object().expect("methods").keys() {
             let route = format!("{} {path}", method.to_uppercase());
-            let is_tested = ROUTES.iter().any(|(it, ..)| it.split('?').next() == Some(&route));
+            let is_tested = ROUTES.iter().any(|(it, ..)| it.split('?').next() == Some(&route))
+                || COMMAND_ROUTES.contains(&&*route);
             assert!(
                 is_tested || method == "get" && OPEN_PATHS.split(' ').any(|it| it == path),
                 "{route}"
