@@ -6,6 +6,7 @@ use std::fmt::Display;
 use anyhow::{Context, Result};
 
 use crate::episode::{Episode, EpisodeStep, Mode};
+use crate::http;
 use crate::known::{self, Verdict};
 use crate::resp::{Command, Reply, command, show};
 use crate::server::Server;
@@ -14,6 +15,8 @@ pub(crate) struct Pair {
     pub(crate) oracle: Server,
     pub(crate) subject: Server,
     pub(crate) compare_events: bool,
+    /// Whether the subject gets the steps over HTTP.
+    pub(crate) uses_http: bool,
 }
 
 pub(crate) struct Difference {
@@ -66,8 +69,8 @@ impl Pair {
 
         for (index, step) in episode.steps.iter().enumerate() {
             findings.step = index;
-            let expected = self.oracle.execute(step).context("the oracle failed")?;
-            findings.compare_step(step, expected, self.subject.execute(step)?);
+            let [expected, actual] = self.execute(step)?;
+            findings.compare_step(step, expected, actual);
             if index >= from && !findings.diverged {
                 self.inspect(&step.name(), findings)?;
             }
@@ -76,6 +79,20 @@ impl Pair {
             }
         }
         Ok(())
+    }
+
+    /// The replies of the oracle, and those of the subject.
+    fn execute(&mut self, step: &EpisodeStep) -> Result<[Vec<Reply>; 2]> {
+        let expected = self.oracle.execute(step).context("the oracle failed")?;
+        if !self.uses_http {
+            return Ok([expected, self.subject.execute(step)?]);
+        }
+
+        let mut replies = [expected, http::execute(self.subject.port, step)?];
+        for side in &mut replies {
+            http::reduce(step, side);
+        }
+        Ok(replies)
     }
 
     fn inspect(&mut self, name: &str, findings: &mut Findings) -> Result<()> {

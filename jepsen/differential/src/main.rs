@@ -8,6 +8,7 @@
 mod compare;
 mod episode;
 mod generate;
+mod http;
 mod known;
 mod libraries;
 mod resp;
@@ -50,6 +51,9 @@ struct Options {
     /// Do not compare keyspace events
     #[arg(long)]
     no_events: bool,
+    /// Send the commands to SageDB over HTTP, as far as that can carry them
+    #[arg(long, requires = "sage")]
+    http: bool,
 }
 
 fn main() -> Result<ExitCode> {
@@ -60,8 +64,12 @@ fn main() -> Result<ExitCode> {
     let redis = Program::Redis(options.redis);
     let sage = options.sage.map(|path| Program::Sage { path, shards: options.shards });
     let subject = Server::start(sage.unwrap_or_else(|| redis.clone()))?;
-    let mut pair =
-        Pair { oracle: Server::start(redis)?, subject, compare_events: !options.no_events };
+    let mut pair = Pair {
+        oracle: Server::start(redis)?,
+        subject,
+        compare_events: !options.no_events,
+        uses_http: options.http,
+    };
 
     let (calls, differences) =
         libraries::compare(&mut pair.oracle.inspector, &mut pair.subject.inspector, seed)?;
@@ -80,6 +88,8 @@ fn main() -> Result<ExitCode> {
 
     while commands < options.commands {
         let episode = generator.episode();
+        let episode = if options.http { http::restrict(episode) } else { Some(episode) };
+        let Some(episode) = episode else { continue };
         commands += episode.steps.iter().map(|step| step.commands.len()).sum::<usize>();
         episodes += 1;
         failed += usize::from(!test.check(&episode)?);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name of a command, then its arguments.
 pub(crate) type Command = Vec<String>;
@@ -32,8 +32,12 @@ fn escape(text: &str) -> String {
     bytes(text).escape_ascii().to_string().replace("\\'", "'")
 }
 
-fn bytes(text: &str) -> Vec<u8> {
+pub(crate) fn bytes(text: &str) -> Vec<u8> {
     text.chars().map(|c| u8::try_from(c).expect("text is Latin-1")).collect()
+}
+
+pub(crate) fn latin1(bytes: &[u8]) -> String {
+    bytes.iter().copied().map(char::from).collect()
 }
 
 /// A reply with its RESP type marker. A map alternates keys and values. All nulls have type `_`.
@@ -123,7 +127,6 @@ impl Connection {
     }
 
     pub(crate) fn read(&mut self) -> Result<Reply> {
-        let latin1 = |bytes: &[u8]| bytes.iter().copied().map(char::from).collect::<String>();
         let mut line = Vec::new();
         self.0.read_until(b'\n', &mut line).context("no reply")?;
         let [marker, rest @ .., b'\r', b'\n'] = &line[..] else { bail!("connection closed") };

@@ -25,6 +25,7 @@ pub(crate) enum Program {
 
 pub(crate) struct Server {
     program: Program,
+    pub(crate) port: u16,
     first: Connection,
     second: Connection,
     subscriber: Connection,
@@ -49,7 +50,7 @@ impl Server {
         subscriber.call(command("PSUBSCRIBE __keyevent@*__:*"))?;
         let first = Connection::open(port)?;
         let second = Connection::open(port)?;
-        Ok(Self { program, first, second, subscriber, inspector, process })
+        Ok(Self { program, port, first, second, subscriber, inspector, process })
     }
 
     /// Replaces a server that has crashed or hangs, and returns the end of its log.
