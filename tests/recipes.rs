@@ -22,7 +22,7 @@ use crate::common::world::{World, port_of};
 pub(crate) mod lock;
 
 /// All pages. Each has a test below, or in `system/test_recipes.py` if it installs packages.
-const PAGES: [&str; 17] = [
+const PAGES: [&str; 18] = [
     "asynq",
     "backup",
     "bullmq",
@@ -31,6 +31,7 @@ const PAGES: [&str; 17] = [
     "express",
     "langgraph",
     "lock",
+    "rate-limit",
     "redisson",
     "redlock",
     "registry",

@@ -48,7 +48,7 @@ def test_a_python_recipe_works_as_documented(dev, processes, page):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("page", ["bullmq", "express", "redlock"])
+@pytest.mark.parametrize("page", ["bullmq", "express", "rate-limit", "redlock"])
 def test_a_javascript_recipe_works_as_documented(dev, processes, page):
     dependencies = json.loads((PACKAGES / page / "package.json").read_text())["dependencies"]
     assert packages_of(page) == [f"{name}@{version}" for name, version in dependencies.items()]
