@@ -21,6 +21,7 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use sagedb_base::{invariants, logs, program};
 use sagedb_platform as platform;
+use tokio::runtime::Handle;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) use prometheus_client::metrics::counter::Counter;
@@ -117,6 +118,9 @@ impl MetricsReport {
         let limit = getrlimit(Resource::Nofile).current;
         self.gauge::<u64>("process_max_fds", "Limit of open files and sockets", limit);
         self.gauge::<u64>("process_threads", "Threads", platform::thread_count());
+        let workers =
+            Handle::try_current().ok().map(|runtime| runtime.metrics().num_workers() as u64);
+        self.gauge::<u64>("sage_worker_threads", "Threads that serve clients", workers);
 
         let help = "Start of the process, in seconds since the epoch";
         let started = program::started().duration_since(UNIX_EPOCH).ok();

@@ -222,6 +222,7 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         CliCommand::RedisServer(redis) => Some(args::threads(redis.node.server.threads)),
         CliCommand::Shard(shard) => Some(args::threads(shard.server.threads)),
         CliCommand::Coordinator(coordinator) => Some(args::threads(coordinator.server.threads)),
+        CliCommand::Dev(dev) => dev.threads.map(usize::from),
         _ => None,
     };
     if let Some(threads) = threads {

@@ -62,6 +62,9 @@ pub(super) struct DevArgs {
     /// The memory limit of all nodes together; 0 for none. By default half of the memory
     #[arg(long, env = "SAGE_MAX_MEMORY", value_name = "SIZE", value_parser = parse_bytes)]
     max_memory: Option<u64>,
+    /// The number of worker threads of all nodes together. By default the number of CPUs
+    #[arg(long, env = "SAGE_THREADS", value_name = "N", value_parser = value_parser!(u16).range(1..=args::THREADS_MAX))]
+    pub(super) threads: Option<u16>,
     #[command(flatten)]
     policy: args::MemoryPolicyArgs,
     #[command(flatten)]
