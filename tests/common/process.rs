@@ -14,6 +14,11 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 /// Variables that a process must not inherit.
 const FOREIGN: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"];
 
+/// The number of worker threads that `SAGE_TEST_THREADS` gives each server without `--threads`.
+pub(crate) fn server_threads() -> Option<String> {
+    std::env::var("SAGE_TEST_THREADS").ok()
+}
+
 /// A command.
 #[derive(Clone, Debug)]
 pub(crate) struct Launch {
@@ -41,6 +46,7 @@ impl Launch {
             }
         }
         command.env("SAGE_VERIFY", "1");
+        command.envs(server_threads().map(|threads| ("SAGE_THREADS", threads)));
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.args(&self.args).current_dir(&self.directory).stdin(Stdio::null());
         command

@@ -2,7 +2,10 @@
 
 use std::net::TcpListener;
 
+use crate::cluster::nodes::nodes;
 use crate::common::command::exit_code;
+use crate::common::metrics::Metrics;
+use crate::common::process::server_threads;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, port_of};
@@ -150,5 +153,21 @@ async fn the_systemd_unit_waits_for_the_clock_after_a_boot_and_can_write_an_arch
              eval {wait}; echo $now"
         );
         assert_eq!(world.shell("", &script).await.exited(0).trim(), expected);
+    }
+}
+
+/// `.ci/run` sets `SAGE_TEST_THREADS` for the slow tests. This one fails if that has no effect.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "checks the setup of the slow tests"]
+async fn each_kind_of_server_has_the_threads_that_the_tests_ask_for() {
+    let mut world = World::new();
+    let ([group], coordinator) = world.cluster([1]).await;
+    let dev = world.start_dev(1).await;
+    let node = nodes(&mut world, 1, &[]).await;
+
+    for url in [group.url(0), &coordinator.url, &dev.url, &node[0].url] {
+        let threads = Metrics::of(&world.http, url).await.value("sage_worker_threads");
+        let threads = threads.expect("the metric exists").to_string();
+        assert!(server_threads().is_none_or(|wanted| wanted == threads), "{url}: {threads}");
     }
 }

@@ -84,10 +84,13 @@ async fn slow_readers_are_disconnected_and_cost_no_other_client_its_reply() {
 /// The size of each reply, and the number of clients that ask for one at once.
 const LARGE: usize = 6 * MB;
 const READERS: usize = 80;
+/// The worker threads of each node, whatever the machine has.
+const THREADS: usize = 8;
 
 /// Two nodes. One leads, and the other gets its replies from there.
 async fn with_large_values(world: &mut World, max_memory: &str) -> Vec<Node> {
-    let nodes = nodes(world, 2, &["--shards", "1", "--max-memory", max_memory]).await;
+    let flags = ["--shards", "1", "--max-memory", max_memory, "--threads", &THREADS.to_string()];
+    let nodes = nodes(world, 2, &flags).await;
     let large = vec![b'x'; LARGE];
     let mut fill = pipe();
     fill.set("string", &large).hset("hash", "field", &large);
@@ -96,13 +99,15 @@ async fn with_large_values(world: &mut World, max_memory: &str) -> Vec<Node> {
     nodes
 }
 
-/// Fails if a node has ever needed half as much memory as all replies have together.
+/// Fails if a node has ever needed half as much memory as all replies have together. Besides that,
+/// each thread has the reply that it builds, its encoding, and the pages that it has just freed.
 #[track_caller]
 fn assert_no_copies(nodes: &[Node], before_kb: &[u64], request: &str) {
+    const GROWTH_KB_MAX: usize = (READERS / 2 + 3 * THREADS) * LARGE / 1024;
     for (node, before) in nodes.iter().zip(before_kb) {
         let grown = memory_kb(node).saturating_sub(*before);
         let name = &node.launch.name;
-        assert!(grown < (READERS * LARGE / 2 / 1024) as u64, "{request}: {name} took {grown} kB");
+        assert!(grown < GROWTH_KB_MAX as u64, "{request}: {name} took {grown} kB");
     }
 }
 

@@ -169,6 +169,18 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fails unless each process reports this many worker threads.
+    pub(crate) async fn check_threads(&self, threads: u16) -> Result<()> {
+        let expected = format!("sage_worker_threads {threads}");
+        for (name, url) in self.names.iter().zip(&self.urls) {
+            let metrics = self.http.get(format!("{url}/metrics")).send().await?.text().await?;
+            if !metrics.lines().any(|line| line == expected) {
+                bail!("{name} doesn't report {threads} worker threads");
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn servers(&self) -> Servers {
         let layout = &self.layout;
         let coordinator = |at: usize| {

@@ -134,6 +134,9 @@ pub(crate) struct Setup {
     #[arg(long, conflicts_with = "coordinators")]
     #[serde(default)]
     pub(crate) cluster_ports: bool,
+    /// Worker threads of each server, instead of its default.
+    #[arg(long, value_parser = value_parser!(u16).range(1..=64))]
+    pub(crate) threads: Option<u16>,
     /// Concurrent clients.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u16).range(1..=1000))]
     pub(crate) clients: u16,
@@ -225,12 +228,13 @@ impl Setup {
         let separate = coordinators.map(|count| format!(" --coordinators {count}"));
         let separate = separate.unwrap_or_default();
         let ports = if self.cluster_ports { " --cluster-ports" } else { "" };
+        let threads = self.threads.map(|count| format!(" --threads {count}")).unwrap_or_default();
         let tls = if self.tls { " --tls" } else { "" };
         let bug = self.bug.as_ref().map(|bug| format!(" --bug {bug} --bug-on={bug_on}"));
 
         format!(
             "cargo run --release -p jepsen -- test --workload {workload} --nemesis {nemesis} \
-             --target {target} --groups {groups} --replicas {replicas}{separate}{ports} \
+             --target {target} --groups {groups} --replicas {replicas}{separate}{ports}{threads} \
              --clients {clients} --duration {duration}ms \
              --deadline {deadline}ms --seed {seed}{tls}{}",
             bug.unwrap_or_default()
@@ -257,6 +261,7 @@ pub(crate) fn setup(workload: Workload) -> Setup {
         groups: 1,
         replicas: 3,
         coordinators: None,
+        threads: None,
         clients: 1,
         duration: second,
         deadline: second * 2,

@@ -130,6 +130,9 @@ impl Run {
         let replica_hosts = layout.replica_hosts();
         let environment = |at: usize, name: &str| -> Result<Vec<(String, String)>> {
             let mut environment = vec![("SAGE_VERIFY".to_string(), "1".to_string())];
+            if let Some(threads) = setup.threads {
+                environment.push(("SAGE_THREADS".to_string(), threads.to_string()));
+            }
             if router.is_none() {
                 environment.push(("SAGE_PROXY".to_string(), net.proxy_url(at)));
             }
@@ -151,6 +154,9 @@ impl Run {
         }
         let ready = cluster.until_ready(cluster.layout.all(), START_MAX).await;
         ready.with_context(|| format!("no cluster, see {}", servers.display()))?;
+        if let Some(threads) = setup.threads {
+            cluster.check_threads(threads).await?;
+        }
 
         let recorder = Recorder::new(setup.nemeses().contains(&Nemesis::Grow));
         let setup = setup.clone();
