@@ -127,6 +127,8 @@ struct NodeState {
     isolation: Isolation,
     advertising: Advertiser,
     saves: Option<Arc<Saves>>,
+    /// The id of the client whose commands have executed last.
+    last_served: AtomicU64,
 }
 
 impl RespServer {
@@ -146,6 +148,7 @@ impl RespServer {
             isolation: Isolation::default(),
             advertising: Advertiser::new(advertising),
             saves: options.save_path.clone().map(Saves::new),
+            last_served: AtomicU64::default(),
         });
 
         let port = |number, broker| Self {

@@ -10,8 +10,10 @@ mod muted;
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::mem;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -171,6 +173,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Answers commands until the connection must end.
     async fn answer(&mut self, admit: impl Future<Output = bool>) -> io::Result<Disconnect> {
         let mut admit = Some(admit);
+        let mut has_idled = false;
         loop {
             if self.link.is_killed().await {
                 return Ok(Disconnect::Drop);
@@ -190,7 +193,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 if is_ending && !self.link.socket.read_rest().await {
                     return Ok(Disconnect::Close(None));
                 }
-                if !is_ending && !self.link.idle().await? {
+                if !is_ending && !note_wait(pin!(self.link.idle()), &mut has_idled).await? {
                     return Ok(Disconnect::Drop);
                 }
                 continue;
@@ -199,17 +202,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             // Boxed, so that an idle connection stays small.
             let mut executing = boxed_in_place(|| self.execute_batch(batch, &mut admit, None));
             let mut has_waited = false;
-            let disconnect = poll_fn(|cx| {
-                let polled = executing.as_mut().poll(cx);
-                has_waited |= polled.is_pending();
-                polled
-            });
-            let disconnect = disconnect.await?;
+            let disconnect = note_wait(executing.as_mut(), &mut has_waited).await?;
             drop(executing);
 
             // Other ready connections execute first, as in Redis's event loop. So none of them
             // starves, and replies leave in bursts, which wake their clients less often.
-            if !has_waited {
+            // A lone client that lets its thread go idle delays no other one, and its yield
+            // would only wake another thread.
+            let was_idle = mem::take(&mut has_idled);
+            let is_alone = self.is_served_again() && was_idle;
+            if !has_waited && !is_alone {
                 yield_now().await;
             }
 
@@ -219,6 +221,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             self.client.end_batch(self.link.socket.has_input());
         }
+    }
+
+    /// Records that this client was served. Returns whether no other one was since its last batch.
+    fn is_served_again(&self) -> bool {
+        let id = self.client.about.id;
+        self.link.server.node.last_served.swap(id, Relaxed) == id
     }
 
     /// Executes commands that have arrived together. The last replies stay in the buffer. With
@@ -579,7 +587,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.client.describe_pause(&mut self.node);
         let took = self.end_request(begun, result.as_ref().err());
         self.command_took = Some(Elapsed::shared_by(1, took));
-        Ok(Input::Done(result, std::mem::take(&mut self.client.changes)))
+        Ok(Input::Done(result, mem::take(&mut self.client.changes)))
     }
 
     /// Executes a command about the connection, its node, or all keys.
@@ -716,6 +724,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let pushes = self.link.feeds.take_invalidations(self.link.protocol);
         self.link.buffer_messages(pushes)
     }
+}
+
+/// Runs `work`, and sets `has_waited` if it lets other tasks run.
+fn note_wait<F: Future>(
+    mut work: Pin<&mut F>,
+    has_waited: &mut bool,
+) -> impl Future<Output = F::Output> {
+    poll_fn(move |cx| {
+        let polled = work.as_mut().poll(cx);
+        *has_waited |= polled.is_pending();
+        polled
+    })
 }
 
 fn is_call(unit: &Unit) -> bool {
