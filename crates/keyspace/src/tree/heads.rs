@@ -63,7 +63,13 @@ impl<const N: usize> Heads<N> {
 
 /// The number of bytes that two names begin with.
 pub(super) fn common_prefix(one: &[u8], other: &[u8]) -> usize {
-    iter::zip(one, other).take_while(|(one, other)| one == other).count()
+    // Long names are compared a block at a time.
+    const BLOCK: usize = 16;
+    let blocks = iter::zip(one.as_chunks::<BLOCK>().0, other.as_chunks::<BLOCK>().0);
+    let equal = BLOCK * blocks.take_while(|(one, other)| one == other).count();
+
+    let rest = iter::zip(&one[equal..], &other[equal..]);
+    equal + rest.take_while(|(one, other)| one == other).count()
 }
 
 /// The first four bytes, padded with zeros.
@@ -98,6 +104,18 @@ mod tests {
             prop_assert!(start <= end && end <= all.len());
             prop_assert!(all.iter().take(start).all(|below| *below < name));
             prop_assert!(all.iter().skip(end).all(|above| *above > name));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_common_prefix_ends_at_the_first_difference(
+            common in vec(any::<u8>(), 0..70),
+            rest in vec(any::<u8>(), 0..40),
+        ) {
+            let [one, other] = [0, 1].map(|byte| [&common[..], &[byte], &rest].concat());
+            prop_assert_eq!(common_prefix(&one, &other), common.len());
+            prop_assert_eq!(common_prefix(&one, &common), common.len());
         }
     }
 }
