@@ -9,7 +9,7 @@ use sagedb_types::value::Value;
 
 use crate::common::command::stop;
 use crate::common::until::{in_time, until};
-use crate::common::world::World;
+use crate::common::world::{World, redis};
 
 fn client(urls: &[&str]) -> Client {
     Client::new(urls).expect("a client").with_timeout(Duration::from_secs(10))
@@ -163,6 +163,31 @@ async fn a_position_that_is_no_longer_kept_is_refused_with_the_oldest_one() {
     while version < 101 {
         version += 1;
         assert_eq!(next(&mut watch).await.1, version);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_that_resumes_after_a_flush_gets_each_deletion() {
+    let mut world = World::new();
+    let dev = world.start_dev(1).await;
+    let client = client(&[&dev.url]);
+
+    // The flush takes three steps. Its keys are small, large, expiring, or have expiring fields.
+    let keys: Vec<String> = (0..10_000).map(|number| format!("k{number:04}")).collect();
+    let mut fill = redis::pipe();
+    for [small, large, expiring, hash] in keys.as_chunks().0 {
+        fill.set(small, 1).set(large, vec![0_u8; 2000]).set_ex(expiring, 1, 1000);
+        fill.cmd("HSETEX").arg((hash, "EX", 1000, "FIELDS", 1, "field", 1));
+    }
+    fill.exec(&mut redis(&dev.url)).expect("written");
+    let before = client.put("other", Value::text("v")).await.expect("a write").index;
+    redis::cmd("FLUSHALL").exec(&mut redis(&dev.url)).expect("flushed");
+
+    let mut watch = watch(&client, Watched::Prefix("k".into()), before.as_deref()).await;
+    for key in keys {
+        let event = in_time(watch.next()).await.expect("a change");
+        assert_eq!((event.kind, event.item.key.to_string()), (EventKind::Delete, key));
+        assert!(event.item.version > 1, "a deletion raises the version");
     }
 }
 

@@ -81,6 +81,34 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     });
 }
 
+/// Whether an effect is part of a flush, or of the deletion of a span. Other deletions have events.
+pub(super) fn is_flush(effect: &Effect) -> bool {
+    matches!(effect.op, EffectOp::Delete) && effect.event.is_none()
+}
+
+/// The same as [`apply`] for each effect [of a flush](is_flush). Their keys are mostly neighbors,
+/// which the map removes together.
+pub(super) fn apply_flush(state: &mut State, effects: &[Effect], ts: TimestampMs) {
+    let keys: Vec<&Key> = effects.iter().map(|effect| &effect.key).collect();
+    state.map.remove_all(&keys);
+
+    for effect in effects {
+        if state.lost.as_mut().is_some_and(|lost| !Arc::make_mut(lost).admit(effect)) {
+            continue;
+        }
+
+        raise_floor(state, effect);
+        state.report(|| Event {
+            key: effect.key.clone(),
+            change: Change::Delete,
+            ts,
+            version: effect.version,
+            notice: None,
+            after: None,
+        });
+    }
+}
+
 /// Replaces or removes the item of a key. Returns the change that watchers see, and its time.
 fn replace(
     state: &mut State,
@@ -201,6 +229,43 @@ fn remove_expired_keys(state: &mut State) {
         if moves.expired != last {
             Arc::make_mut(&mut moves).expired = last;
             state.moves = Some(moves);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_set, vec};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::history::EntryChanges;
+    use crate::store::testing::{next_effect, write};
+
+    proptest! {
+        #[test]
+        fn a_flush_applies_as_its_effects_do_one_by_one(
+            stored in vec("[a-c]{1,3}", 0..40),
+            deleted in btree_set("[a-c]{1,3}", 0..40),
+            is_salvaged: bool,
+        ) {
+            let mut together = State::default();
+            for key in &stored {
+                write(&mut together, key, Some("value"));
+            }
+            together.changes = Some(EntryChanges::default());
+            if is_salvaged {
+                Arc::make_mut(together.lost.insert(Arc::default())).suspects_all = true;
+            }
+            let mut singly = together.clone();
+            let deletion = |key: &String| next_effect(&together, key, EffectOp::Delete);
+            let effects: Vec<Effect> = deleted.iter().map(deletion).collect();
+
+            apply_flush(&mut together, &effects, 7);
+            for effect in &effects {
+                apply(&mut singly, effect, 7);
+            }
+            prop_assert_eq!(together, singly);
         }
     }
 }

@@ -182,11 +182,18 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
     let effects = if is_torn { &effects[..effects.len() - 1] } else { &effects[..] };
 
-    // Prefetch several keys together, so that their cache misses overlap.
-    for chunk in effects.chunks(PREFETCHED_MAX) {
-        state.map.prefetch(chunk.iter().map(|effect| effect.key.as_bytes()));
-        for effect in chunk {
-            effects::apply(state, effect, ts);
+    for run in effects.chunk_by(|one, next| effects::is_flush(one) == effects::is_flush(next)) {
+        if run.first().is_some_and(effects::is_flush) {
+            effects::apply_flush(state, run, ts);
+            continue;
+        }
+
+        // Prefetch several keys together, so that their cache misses overlap.
+        for chunk in run.chunks(PREFETCHED_MAX) {
+            state.map.prefetch(chunk.iter().map(|effect| effect.key.as_bytes()));
+            for effect in chunk {
+                effects::apply(state, effect, ts);
+            }
         }
     }
 

@@ -16,7 +16,7 @@ use imbl::ordmap::DiffItem;
 use keyspace::invariants::subtract;
 use keyspace::redis::names;
 use keyspace::redis::names::DATABASES;
-use keyspace::tree::{APPENDED_RUN, Diff, Record, Tree};
+use keyspace::tree::{APPENDED_RUN, Diff, PREFETCHED_MAX, Record, Tree};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::{Item, ItemHeader};
 use sagedb_types::key::Key;
@@ -68,6 +68,12 @@ impl Stored<'_> {
             Some(item) => item.clone(),
             None => Item::unpack(self.packed),
         }
+    }
+
+    /// The first time at which the key or one of its fields expires.
+    pub fn first_expiry(&self) -> Option<TimestampMs> {
+        let field = self.large.and_then(|item| first_field_expiry(&self.key, item));
+        self.header.expires.at().into_iter().chain(field).min()
     }
 }
 
@@ -361,6 +367,40 @@ impl Map {
         mark_dirty(&mut self.indexing, key, None);
     }
 
+    /// The same as [`Map::remove`] for each key, but faster if the keys are neighbors in the map,
+    /// in ascending order. In a map of `a` to `f`, the keys `a b c e f` take two steps.
+    pub(in crate::store) fn remove_all(&mut self, mut keys: &[&Key]) {
+        while let Some(first) = keys.first() {
+            let start = self.records.rank(first.as_bytes());
+            let neighbors = iter::zip(self.records.range(start..usize::MAX), keys)
+                .take_while(|(record, key)| record.name == key.as_bytes());
+            let removed: Vec<_> =
+                neighbors.map(|(record, key)| (*key, small_header(record.value))).collect();
+            if removed.is_empty() {
+                self.remove(first);
+                keys = &keys[1..];
+                continue;
+            }
+
+            self.records.remove_range(start..start + removed.len());
+            keys = &keys[removed.len()..];
+
+            // In the index of expiries, these keys are far apart.
+            for chunk in removed.chunks(PREFETCHED_MAX) {
+                let expiry = |(key, small): &(&Key, Option<ItemHeader>)| {
+                    Some(expiry_name(small.as_ref()?.expires.at()?, key))
+                };
+                self.expiries.prefetch(chunk.iter().filter_map(expiry));
+
+                for (key, small) in chunk {
+                    let old = small.or_else(|| self.remove_large(key));
+                    self.account(key, old, None);
+                    mark_dirty(&mut self.indexing, key, None);
+                }
+            }
+        }
+    }
+
     /// Removes a large item, but not its record.
     fn remove_large(&mut self, key: &Key) -> Option<ItemHeader> {
         let old = self.large.remove(key)?;
@@ -564,6 +604,31 @@ mod tests {
                 let changed: BTreeSet<Key> = map.changed_since(&before).into_iter().collect();
                 prop_assert!(changed.into_iter().eq((map != before).then_some(key)));
             }
+        }
+
+        #[test]
+        fn removing_keys_together_equals_removing_each(
+            stored in vec(("[a-d]{1,3}", 1000..1050_usize, prop::option::of(0..4_u64)), 0..80),
+            mut removed in vec("[a-d]{1,3}", 0..120),
+            is_sorted: bool,
+        ) {
+            let item = |(key, bytes, expires): (String, usize, Option<u64>)| {
+                let value = Value::bytes(vec![0; bytes]);
+                (Key::new(key).unwrap(), Item { value, ts: 1, version: 1, expires: expires.into() })
+            };
+            let mut together: Map = stored.into_iter().map(item).collect();
+            let mut singly = together.clone();
+            if is_sorted {
+                removed.sort();
+            }
+            let removed: Vec<Key> = removed.iter().map(|key| Key::new(key).unwrap()).collect();
+
+            together.remove_all(&Vec::from_iter(&removed));
+            for key in &removed {
+                singly.remove(key);
+            }
+            prop_assert!(together == singly);
+            prop_assert_eq!(together.large_memory, singly.large_memory);
         }
     }
 
