@@ -108,8 +108,10 @@ impl Executor {
             return recalled;
         }
 
-        // `delete_span` iterates over the map, so the map must include the overlay's items.
-        if let ClientWrite::DeleteSpan { .. } = write {
+        // `delete_span` iterates over the map, so the map must include the overlay's items. After
+        // a merge, the tip keeps its map, so applying the step must copy each node that it changes.
+        if matches!(write, ClientWrite::DeleteSpan { .. }) && !self.batches.tip.overlay().is_empty()
+        {
             if self.is_slow(inputs, 0) {
                 return Executed::Slow;
             }
@@ -424,15 +426,26 @@ impl Executor {
 
         // Stop before the first locked key, even if it is absent: its transaction may create it.
         let mut locked = tip.open_txns.first_locked(span).cloned();
-        let mut keys = tip.range(span).map(|stored| stored.key).peekable();
+        let mut keys = tip.range(span).peekable();
+        let limit = (limit as usize).min(knobs::SPAN_DELETES_MAX.get());
+        if locked.is_none() {
+            db.reserve(limit.min(tip.map.ranks(span).len()));
+        }
+
         let mut visited = 0;
         let mut deleted = 0;
-        while visited < (limit as usize).min(knobs::SPAN_DELETES_MAX.get())
+        while visited < limit
             && db.writes().bytes() < WRITE_BYTES_MAX / 2
-            && let Some(key) = keys.next_if(|key| locked.as_ref().is_none_or(|locked| key < locked))
+            && let Some(stored) =
+                keys.next_if(|stored| locked.as_ref().is_none_or(|locked| stored.key < *locked))
         {
-            match db.delete(&key, None) {
-                // Expired values are removed, too, but not counted.
+            // Expired values are removed, too, but not counted. Others need no second lookup.
+            let existed = if stored.first_expiry().is_some_and(|at| db.has_passed(at)) {
+                db.delete(&stored.key, None)
+            } else {
+                db.delete_found(stored.key, stored.header.version).map(|()| true)
+            };
+            match existed {
                 Ok(existed) => {
                     visited += 1;
                     deleted += u32::from(existed);

@@ -41,6 +41,11 @@ impl<V> KeyMap<V> {
         self.values.get_mut(key)
     }
 
+    /// Whether there are no keys.
+    pub fn is_empty(&self) -> bool {
+        self.values.is_empty()
+    }
+
     /// Makes space for this many more keys.
     pub fn reserve(&mut self, keys: usize) {
         self.values.reserve(keys);

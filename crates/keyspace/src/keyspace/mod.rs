@@ -304,6 +304,12 @@ impl<'a> Keyspace<'a> {
         names::staging(self.base.token_of(key), id)
     }
 
+    /// Makes space for one effect on each of this many further keys.
+    pub fn reserve(&mut self, keys: usize) {
+        self.writes.items.reserve(keys);
+        self.writes.effects.reserve(keys);
+    }
+
     /// A hint that these keys are used next.
     pub fn prefetch(&self, mut keys: impl Iterator<Item = Key>) {
         self.base.prefetch(&mut keys);

@@ -145,6 +145,13 @@ impl Keyspace<'_> {
         Ok(exists)
     }
 
+    /// Deletes a key that the caller has found in the base with this version, without an event. It
+    /// must be unchanged by this request, and neither it nor one of its fields may have expired.
+    pub fn delete_found(&mut self, key: Key, version: Version) -> Result<()> {
+        self.base.check(Permission::Write(&key))?;
+        self.push(Effect { key, op: EffectOp::Delete, version: version + 1, event: None }).map(drop)
+    }
+
     /// Sets when an existing key expires. Its version rises, so that `WATCH` notices.
     pub fn set_expiry(&mut self, key: &Key, expires: Expiry, event: KeyEvent) -> Result<Version> {
         self.item(key)?.ok_or_else(CommandError::no_such_key)?;
