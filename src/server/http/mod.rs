@@ -336,11 +336,13 @@ async fn serve_redis(
     connection: &ConnectionState,
     traffic: &Traffic,
 ) {
-    let admit = connection.become_redis_client();
     let idle = traffic.draining.child_token();
-    let refuse = async {
+
+    // Pinned here, because each async function that passes a future on would have a copy of it.
+    let admit = pin!(connection.become_redis_client());
+    let refuse = pin!(async {
         traffic.draining.run_until_cancelled(traffic.refusal.request()).await;
-    };
+    });
     let may_be_silent = Arc::clone(&connection.may_be_silent);
     let mut serving =
         pin!(redis.serve(socket, endpoint, (admit, refuse), idle.clone(), may_be_silent));
