@@ -199,14 +199,18 @@ fn a_follower_on_a_full_disk_exits_and_catches_up_when_the_disk_has_capacity() {
     });
 }
 
-/// Writes values that LZ4 can't compress, until the disk is full. Returns their number.
-fn write_until_full(url: &str) -> usize {
+/// Writes values that LZ4 can't compress to the keys from `start` on, until the disk is full.
+/// Returns the key that was refused.
+fn write_until_full(url: &str, start: usize) -> usize {
     let value: Vec<u8> = (0..1 << 20).map(|_| rand::random()).collect();
     let mut client = redis(url);
-    let refused = (0..1000).find_map(|key| Some((key, client.set::<_, _, ()>(key, &value).err()?)));
-    let (keys, error) = refused.expect("a write is refused");
-    assert_eq!(error.code(), Some("MISCONF"), "{error}");
-    keys
+    for key in start..1000 {
+        if let Err(error) = client.set::<_, _, ()>(key, &value) {
+            assert_eq!(error.code(), Some("MISCONF"), "{error}");
+            return key;
+        }
+    }
+    panic!("no write is refused");
 }
 
 #[test]
@@ -224,12 +228,15 @@ fn deleting_keys_frees_a_full_disk() {
                 })
             };
             until_written().await;
-            let first = write_until_full(&dev.url);
+            let first = write_until_full(&dev.url, 0);
             cmd("FLUSHALL").exec(&mut redis(&dev.url)).expect("flushed");
             until_written().await;
+
+            // The replicas free their space one after the other. If each attempt began at the first
+            // key, its overwrites would use up that space before the next replica frees more.
             let mut keys = 0;
             until("half as many values fit again", async || {
-                keys = write_until_full(&dev.url);
+                keys = write_until_full(&dev.url, keys);
                 if keys > first / 2 { Ok(()) } else { Err(format!("{keys} of {first}")) }
             })
             .await;
