@@ -81,6 +81,7 @@ async fn a_split_keeps_its_progress_through_a_failover_and_readers_miss_nothing(
     let watched = WatchOptions { keys: vec![Watched::Prefix("count-".into())], since: None };
     let client = Client::new([url]).expect("a client");
     let mut watch = client.watch(watched).await.expect("a watch");
+    let leader = red.leader().await;
     world.http.call("POST", &format!("{url}/ring?add={}", green.url(0)), "").await.expect(200);
 
     let moves = || {
@@ -91,7 +92,8 @@ async fn a_split_keeps_its_progress_through_a_failover_and_readers_miss_nothing(
         if moves() > 0 { Ok(()) } else { Err("no move is logged".into()) }
     })
     .await;
-    red.restart_leader().await;
+    red.restart(leader);
+    let moves_before = moves();
 
     let mut rounds = 0;
     let mut connection = redis(url);
@@ -110,6 +112,8 @@ async fn a_split_keeps_its_progress_through_a_failover_and_readers_miss_nothing(
     })
     .await;
 
+    // The first move that is logged after the kill may have been complete before it.
+    assert!(moves() > moves_before + 1, "the split had ended before the failover");
     // A complete move is final, so a failover can repeat only one of these.
     assert!(moves() >= 6, "{} moves", moves());
 
