@@ -1,4 +1,7 @@
-"""An upgrade from the last release, whose program `.ci/long upgrade` builds and names in OLD_SAGE."""
+"""Upgrades from real releases. `.ci/long upgrade` builds their programs.
+
+LAST_SAGE is the last release, which runs beside this version. INCOMPATIBLE_SAGE is 0.5.0, which can't.
+"""
 
 import json
 import os
@@ -10,21 +13,32 @@ import pytest
 
 from support.bank import Bank
 from support.nodes import ADMIN, SAGE
-from support.processes import until
+from support.processes import CommandError, until
+
+LAST = os.environ.get("LAST_SAGE")
+INCOMPATIBLE = os.environ.get("INCOMPATIBLE_SAGE")
 
 pytestmark = [
     pytest.mark.long(part="upgrade"),
-    pytest.mark.skipif("OLD_SAGE" not in os.environ, reason="needs the program of the last release"),
+    pytest.mark.skipif(not (LAST and INCOMPATIBLE), reason="needs the programs of earlier releases"),
 ]
+each_release = pytest.mark.parametrize("release", [LAST, INCOMPATIBLE], ids=["last", "incompatible"])
 
 
-def start_last_release(cluster, *flags):
+def start_release(cluster, program, *flags):
     nodes = [cluster.new_node() for _ in range(3)]
     for node in nodes:
-        node.program = os.environ["OLD_SAGE"]
+        node.program = program
         node.join(nodes, *flags)
     cluster.until_ready()
     return nodes
+
+
+def restart(node, program):
+    node.stop()
+    node.program = program
+    node.start()
+    node.until_ready()
 
 
 def upgrade(cluster):
@@ -41,10 +55,112 @@ def levels(node):
     return {replica["level"] for group in node.get("/cluster")["groups"] for replica in group["replicas"]}
 
 
-def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(cluster):
+def until_archived(cluster, archive, moment):
+    def is_archived():
+        [report] = json.loads(cluster.sage("archive", "verify", archive, "-o", "json"))
+        return datetime.fromisoformat(report["periods"][-1]["to"]).timestamp() > moment
+
+    until("the archive has reached the new version", is_archived)
+
+
+def fill(node, database, count):
+    """Writes keys into a database, half of them with a time to live."""
+    writes = [["SET", f"key:{number}", number, *(["EX", 3600] * (number % 2))] for number in range(count)]
+    with node.connect() as connection:
+        assert set(connection.pipeline(["SELECT", database], *writes)) == {"OK"}
+
+
+def key_count(node, database):
+    return int(node.redis("-n", database, "dbsize"))
+
+
+def flush_move_and_back_up(entry, bank):
+    """Sends an operator's commands to the node `entry`. The ring loses its last shard."""
+    fill(entry, 1, 10_000)
+    shards = len(entry.get("/ring")["groups"])
+    entry.request("POST", f"/ring?remove=shard-{shards}")
+
+    # The flush and the backup overlap with the moves.
+    assert entry.redis("-n", 1, "flushdb") == "OK"
+    assert key_count(entry, 1) == 0
+    begun = time.time()
+    bank.audit(entry.sage("backup", "-"), complete_until=begun)
+
+    entry.until_ring_has(shards - 1, seconds=180)
+    assert key_count(entry, 1) == 0
+
+
+def catch_up_by_snapshot(follower, leader):
+    follower.stop()
+    installed = follower.process.output().count("installed a snapshot")
+    first_missed = leader.get("/shards/shard-1/status")["last_index"] + 1
+
+    def is_purged():
+        fill(leader, 3, 10_000)
+        return (leader.get("/shards/shard-1/status")["purged"] or 0) >= first_missed
+
+    until("the leader has purged what the follower lacks", is_purged)
+
+    follower.start()
+    follower.until_ready()
+    assert follower.process.output().count("installed a snapshot") > installed
+
+
+def test_a_rolling_upgrade_serves_with_either_version_as_the_leader_and_can_be_rolled_back(cluster):
     archive = cluster.directory / "archive"
     archive.mkdir()
-    nodes = start_last_release(cluster, "--shards", 3, "--archive", archive)
+    snapshots = ["--snapshot-log-size", "256KiB", "--keep-log-entries", 0]
+    nodes = start_release(cluster, LAST, "--shards", 6, "--archive", archive, *snapshots)
+    new, old, third = nodes
+    [old_level] = levels(old)
+    fill(old, 2, 20_000)
+
+    with Bank(nodes) as bank:
+        bank.until_more(100)
+        restart(new, SAGE)
+
+        for leader, follower in [(new, old), (old, new)]:
+            for entry in [new, old]:
+                entry.sage("member", "lead", leader.url)
+                flush_move_and_back_up(entry, bank)
+            catch_up_by_snapshot(follower, leader)
+
+        # Each commit needs the node that has gone back.
+        restart(new, LAST)
+        third.kill()
+        bank.until_more(100)
+        third.start()
+        cluster.until_ready()
+
+        restart(new, SAGE)
+        restart(third, SAGE)
+        with pytest.raises(CommandError, match="upgrade it first"):
+            new.sage("cluster", "finalize")
+        restart(old, SAGE)
+        bank.until_more(100)
+
+        assert levels(new) == {old_level}
+        new.sage("cluster", "finalize")
+        until("all replicas have the new level", lambda: min(levels(new)) > old_level)
+        bank.until_more(100)
+
+    ended = time.time()
+    bank.audit(new.sage("backup", "-"), complete_until=ended)
+    assert key_count(new, 2) == 20_000
+
+    until_archived(cluster, archive, ended)
+    bank.audit(cluster.sage("restore", archive, "--to", "-"), complete_until=ended)
+
+    # No replica has seen a state that differs from its own, or a broken invariant.
+    for node in nodes:
+        assert " ERROR " not in node.process.output()
+
+
+@each_release
+def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(cluster, release):
+    archive = cluster.directory / "archive"
+    archive.mkdir()
+    nodes = start_release(cluster, release, "--shards", 3, "--archive", archive)
     first = nodes[0]
     until("there is a restore point", lambda: "s old" in first.sage("status"))
 
@@ -63,6 +179,7 @@ def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(c
 
         upgrade(cluster)
         first.until_ring_has(2, seconds=180)
+        first.sage("cluster", "finalize")
         bank.until_more(300)
         after = time.time()
         bank.until_more(100)
@@ -72,11 +189,7 @@ def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(c
     bank.audit(backup, complete_until=time.time())
     assert backup.count('"ballast:') == len(ballast)
 
-    def is_archived():
-        [report] = json.loads(cluster.sage("archive", "verify", archive, "-o", "json"))
-        return datetime.fromisoformat(report["periods"][-1]["to"]).timestamp() > after
-
-    until("the archive has reached the new version", is_archived)
+    until_archived(cluster, archive, after)
     for at in [before, after]:
         date = datetime.fromtimestamp(at, UTC).isoformat()
         restored = cluster.sage("restore", archive, "--at", date, "--to", "-")
@@ -85,7 +198,7 @@ def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(c
 
 
 def test_a_node_that_was_upgraded_by_mistake_harms_no_other_and_can_go_back(cluster):
-    nodes = start_last_release(cluster, "--shards", 2, "--snapshot-log-size", "64KiB")
+    nodes = start_release(cluster, INCOMPATIBLE, "--shards", 2, "--snapshot-log-size", "64KiB")
     mistake = cluster.leader(0)
     others = [node for node in nodes if node is not mistake]
 
@@ -101,10 +214,7 @@ def test_a_node_that_was_upgraded_by_mistake_harms_no_other_and_can_go_back(clus
         with pytest.raises(OSError, match="503"):
             mistake.get("/ready")
 
-        mistake.stop()
-        mistake.program = os.environ["OLD_SAGE"]
-        mistake.start()
-        mistake.until_ready()
+        restart(mistake, INCOMPATIBLE)
 
         # Now each commit needs the node that has gone back.
         others[0].kill()
@@ -114,7 +224,7 @@ def test_a_node_that_was_upgraded_by_mistake_harms_no_other_and_can_go_back(clus
 
 
 def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(cluster):
-    nodes = start_last_release(cluster)
+    nodes = start_release(cluster, INCOMPATIBLE)
 
     first = nodes[0]
     token = secrets.token_hex(16)
@@ -141,8 +251,9 @@ def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(
     assert "posing as a node" not in first.sage("status")
 
 
-def test_indexes_and_collections_at_the_limits_of_their_encodings_survive_an_upgrade(cluster):
-    first, _, _ = start_last_release(cluster, "--shards", 2)
+@each_release
+def test_indexes_and_collections_at_the_limits_of_their_encodings_survive_an_upgrade(cluster, release):
+    first, _, _ = start_release(cluster, release, "--shards", 2)
     definition = "ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG"
     assert first.redis("ft.create", "colors", *definition.split()) == "OK"
     assert first.redis("json.set", "doc:1", "$", '{"color":"blue"}') == "OK"
