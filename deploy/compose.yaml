@@ -1,7 +1,7 @@
 # Three nodes in containers on one machine, for a first look: docker compose up --build
 # Clients reach them at localhost:4000, 4001 and 4002. Put the nodes of a real cluster on different machines.
 x-node: &node
-  image: sagedb:0.6.0
+  image: sagedb:0.7.0
   pull_policy: never # m1 builds it
   restart: unless-stopped
   stop_grace_period: 30s

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: sagedb
 description: A Redis-compatible store, replicated by Raft
-version: 0.6.0
-appVersion: "0.6.0"
+version: 0.7.0
+appVersion: "0.7.0"

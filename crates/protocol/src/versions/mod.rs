@@ -22,9 +22,9 @@
 //!   (`store::state::State::level`).
 //!
 //! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. 0.6.0 has version 5,
-//! which changed existing messages. Version 6 only adds to it. Processes below [`OLDEST`] are
-//! refused. Their data is read, and a leader raises its level to [`OLDEST`] before it executes
-//! anything. So only code that reads or replays files needs to know lower levels.
+//! which changed existing messages. 0.7.0 has version 6, which only adds to it. Processes below
+//! [`OLDEST`] are refused. Their data is read, and a leader raises its level to [`OLDEST`] before
+//! it executes anything. So only code that reads or replays files needs to know lower levels.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
