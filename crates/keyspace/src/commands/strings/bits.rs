@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use multiversion::multiversion;
+
 use crate::Keyspace;
 use crate::command::{Access, Command, Keys};
 use crate::commands::strings::clamp;
@@ -103,6 +105,9 @@ fn bitcount(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     Ok(Reply::count(edges + value.pieces(bytes).map(count_ones).sum::<usize>()))
 }
 
+/// The baseline of x86-64 has no instruction that counts bits, so this is also compiled for newer
+/// processors, and chosen at runtime.
+#[multiversion(targets("x86_64+avx512f+avx512vpopcntdq+popcnt", "x86_64+avx2+popcnt"))]
 fn count_ones(bytes: &[u8]) -> usize {
     let (words, rest) = bytes.as_chunks();
     let ones = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize);
