@@ -9,7 +9,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
 use std::ffi::{c_int, c_long, c_void};
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use mimalloc::MiMalloc;
 
@@ -23,12 +23,16 @@ const BUFFERING_THREADS_MAX: usize = 128;
 /// A thread reports to [`TOTAL`] once it has counted this many bytes.
 const BUFFERED_BYTES_MAX: u64 = 16 * 1024;
 
+/// The least size of the blocks that [`purge_huge_blocks_above`] applies to.
+const HUGE_BYTES_MIN: usize = 16 * 1024 * 1024;
+
 /// `mi_option_page_max_reclaim`, and our value for it.
 const PAGE_MAX_RECLAIM: c_int = 41;
 const RECLAIMED_PAGES_MAX: c_long = 4;
 
 static TOTAL: AtomicI64 = AtomicI64::new(0);
 static PEAK: AtomicI64 = AtomicI64::new(0);
+static EAGER_PURGE_ABOVE: AtomicU64 = AtomicU64::new(u64::MAX);
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
@@ -68,6 +72,21 @@ pub fn share_pages() {
 /// while the program allocates.
 pub fn purge() {
     mi_collect(true);
+}
+
+/// While more than `bytes` are in use, a huge block returns to the system as soon as it is freed.
+///
+/// The temporary copies of huge values would otherwise pile up until the next purge. The price is
+/// that each new copy causes page faults.
+pub fn purge_huge_blocks_above(bytes: u64) {
+    EAGER_PURGE_ABOVE.store(bytes, Relaxed);
+}
+
+#[inline]
+fn purge_if_huge(freed: Layout) {
+    if freed.size() >= HUGE_BYTES_MIN && bytes_in_use() > EAGER_PURGE_ABOVE.load(Relaxed) {
+        purge();
+    }
 }
 
 // SAFETY: as declared in `mimalloc.h`. They take no pointers, and check their arguments.
@@ -132,13 +151,18 @@ unsafe impl GlobalAlloc for Counting {
     #[inline]
     unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
         count(block(layout.size()).wrapping_neg());
-        unsafe { MiMalloc.dealloc(place, layout) }
+        unsafe { MiMalloc.dealloc(place, layout) };
+        purge_if_huge(layout);
     }
 
     #[inline]
     unsafe fn realloc(&self, place: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
         count(block(new_size).wrapping_sub(block(layout.size())));
-        unsafe { MiMalloc.realloc(place, layout, new_size) }
+        let moved = unsafe { MiMalloc.realloc(place, layout, new_size) };
+        if moved != place {
+            purge_if_huge(layout);
+        }
+        moved
     }
 }
 

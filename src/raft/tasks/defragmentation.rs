@@ -51,6 +51,9 @@ pub(crate) async fn run(replica: Replica) {
     }
 
     let max = replica.options.max_memory.unwrap_or(u64::MAX);
+    // The copies of a few huge values can use up the margin between two measurements.
+    heap::purge_huge_blocks_above(max / 2);
+
     let limit = || match replica.memory_policy() {
         MemoryPolicy::Noeviction => max,
         _ => cache_ceiling(max),
