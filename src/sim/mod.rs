@@ -68,6 +68,9 @@ use crate::sim::slowness::conditions::Conditions;
 
 /// After the last fault, the cluster must recover within this time, in milliseconds.
 const HEALING_MS_MAX: u64 = 60_000;
+/// Distance adds this many round trips. Coordinators don't see the close of a simulated client, so
+/// they execute its queued cross-shard scripts, call by call, before the final reads.
+const HEALING_ROUND_TRIPS_MAX: u64 = 100;
 /// A connected majority must commit within this time after its leader has gone silent.
 const FAILOVER_MS_MAX: u64 = 5_000;
 /// Slow disks add this many syncs to it: an election takes several, and may have to be repeated.
@@ -319,7 +322,8 @@ impl SimRun {
         self.end_faults();
         self.redis.may_read_all.store(true, Ordering::SeqCst);
 
-        let until = self.now + HEALING_MS_MAX;
+        let bound_ms = HEALING_MS_MAX + HEALING_ROUND_TRIPS_MAX * self.net.longest_round_trip_ms();
+        let until = self.now + bound_ms;
         let served = Arc::new(AtomicBool::new(false));
         self.steps.spawn(Arc::clone(&self.clients).read_all(Arc::clone(&served)));
         while self.violations.len() < VIOLATIONS_MAX {
@@ -345,7 +349,7 @@ impl SimRun {
                     [true, false] => "Redis clients are not served",
                     [false, _] => "not all keys are served",
                 };
-                let what = format!("healing: {what} after {HEALING_MS_MAX} ms");
+                let what = format!("healing: {what} after {bound_ms} ms");
                 self.violations.push(what);
                 return;
             }
