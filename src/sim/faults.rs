@@ -40,6 +40,9 @@ enum FaultKind {
     FirewallLeader,
     /// A leader hands over, and its successor can't connect to tell it of the election.
     HandOver,
+    /// A leader commits writes while its replies are held up, and then crashes. Its successor gets
+    /// the retries of those writes.
+    LoseReplies,
     Link,
     Reset,
     SlowLinks,
@@ -68,7 +71,7 @@ enum FaultKind {
     PlannedHandOver,
 }
 
-const KINDS: [FaultKind; 27] = [
+const KINDS: [FaultKind; 28] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -82,6 +85,7 @@ const KINDS: [FaultKind; 27] = [
     FaultKind::CutOffLeader,
     FaultKind::FirewallLeader,
     FaultKind::HandOver,
+    FaultKind::LoseReplies,
     FaultKind::Link,
     FaultKind::Reset,
     FaultKind::SlowLinks,
@@ -116,11 +120,16 @@ const DRIFT: Range<f64> = -0.045..0.045;
 const SLOW_WORK_MS: Range<u64> = 2000..15_000;
 /// How long memory or a disk stays full.
 const FULL_MS: Range<u64> = 200..6000;
+/// How long a process stays down.
+const DOWN_MS: Range<u64> = 10..3000;
+/// How long a leader's replies are held up before it crashes.
+const HELD_REPLIES_MS: Range<u64> = 50..400;
 
 /// The end of a fault, or its second half.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Undo {
     Start(HostAddr),
+    LoseReplies(HostAddr),
     Pause(HostAddr),
     Resume(HostAddr),
     SetClock(HostAddr),
@@ -134,6 +143,8 @@ enum Undo {
 pub(in crate::sim) struct Faults {
     rng: StdRng,
     mix: Vec<FaultKind>,
+    /// The first fault, unless it is drawn from the mix.
+    first: Option<FaultKind>,
     next: u64,
     /// The longest pause between two faults.
     pause_max: u64,
@@ -161,7 +172,14 @@ impl Faults {
         mix.push(FaultKind::HealNetwork);
 
         let pause_max = rng.random_range(300..2500);
-        Self { rng, mix, next: 1500, pause_max, undo: Vec::new(), has_begun: false, count: 0 }
+        let undo = Vec::new();
+        Self { rng, mix, first: None, next: 1500, pause_max, undo, has_begun: false, count: 0 }
+    }
+
+    /// Faults that begin with [`FaultKind::LoseReplies`]. Later, the cluster is seldom healthy for
+    /// long enough to commit a write, fail over, and answer the retry before its client times out.
+    pub(in crate::sim) fn beginning_with_lost_replies(seed: u64) -> Self {
+        Self { first: Some(FaultKind::LoseReplies), ..Self::new(seed) }
     }
 
     /// Only planned events.
@@ -194,7 +212,8 @@ impl Faults {
         }
 
         self.next = now + self.rng.random_range(20..self.pause_max);
-        let kind = self.mix[self.rng.random_range(0..self.mix.len())];
+        let drawn = self.mix[self.rng.random_range(0..self.mix.len())];
+        let kind = self.first.take().unwrap_or(drawn);
         let at = self.rng.random_range(0..nodes.len());
         if matches!(kind, FaultKind::Wipe | FaultKind::Corruption) && nodes[at].group() == changing
         {
@@ -249,6 +268,7 @@ impl Faults {
             FaultKind::CutOffLeader | FaultKind::FirewallLeader | FaultKind::HandOver => {
                 cut_off_leader(kind, nodes[at].group(), net, nodes);
             }
+            FaultKind::LoseReplies => self.hold_replies(at, now, net, nodes),
             FaultKind::Link => {
                 if let Some(other) = self.one_of(&others) {
                     net.block(at, other, true);
@@ -308,6 +328,30 @@ impl Faults {
         self.undo.push((now + self.rng.random_range(100..500), Undo::Pause(leader)));
         self.undo.push((follower_continues, Undo::Resume(follower)));
         self.undo.push((follower_continues + 2000, Undo::Resume(leader)));
+    }
+
+    /// Blocks the replies of a leader, which still gets requests and reaches its followers.
+    fn hold_replies(&mut self, at: HostAddr, now: u64, net: &Net, nodes: &[SimNode]) {
+        // If `at` is a coordinator, the fault strikes the first group.
+        let group = nodes[at].group().unwrap_or(0);
+        let Some(leader) = leader_of(Some(group), nodes) else { return };
+
+        for caller in callers(nodes) {
+            net.block(leader.addr, caller, true);
+        }
+        let crashes_at = now + self.rng.random_range(HELD_REPLIES_MS);
+        self.undo.push((crashes_at, Undo::LoseReplies(leader.addr)));
+    }
+
+    /// Discards the replies that are held up, and kills the only process that has them whole.
+    fn lose_replies(&mut self, leader: HostAddr, now: u64, net: &Net, nodes: &mut [SimNode]) {
+        for caller in callers(nodes) {
+            net.reset(leader, caller);
+            net.block(leader, caller, false);
+        }
+
+        // A coordinator waits for this process, because it may still have the replies.
+        self.end_until(now + DOWN_MS.start, &mut nodes[leader], CrashKind::Killed);
     }
 
     fn fill_memory(&mut self, at: HostAddr, now: u64, nodes: &mut [SimNode]) {
@@ -387,14 +431,18 @@ impl Faults {
 
     /// Ends a process. It starts again later.
     pub(in crate::sim) fn end(&mut self, now: u64, node: &mut SimNode, end: CrashKind) {
+        let starts_at = now + self.rng.random_range(DOWN_MS);
+        self.end_until(starts_at, node, end);
+    }
+
+    fn end_until(&mut self, starts_at: u64, node: &mut SimNode, end: CrashKind) {
         if !node.is_up() {
             return;
         }
         let addr = node.addr;
         node.end(end);
         self.undo.retain(|(_, undo)| ![Undo::Pause(addr), Undo::Resume(addr)].contains(undo));
-        let pause = self.rng.random_range(10..3000);
-        self.undo.push((now + pause, Undo::Start(addr)));
+        self.undo.push((starts_at, Undo::Start(addr)));
     }
 
     /// The data that a loss of power destroys.
@@ -408,6 +456,7 @@ impl Faults {
 
     /// Ends all faults, and lifts the limits of all machines.
     pub(in crate::sim) fn stop(&mut self, net: &Net, nodes: &mut [SimNode]) {
+        self.undo.retain(|(_, undo)| !matches!(undo, Undo::LoseReplies(_)));
         self.undo_until(u64::MAX, net, nodes);
         net.heal();
         net.duplicate(0);
@@ -446,6 +495,7 @@ impl Faults {
                     net.power_on(at);
                     nodes[at].start();
                 }
+                Undo::LoseReplies(at) => self.lose_replies(at, now, net, nodes),
                 Undo::Pause(at) => nodes[at].pause(),
                 Undo::Resume(at) if self.rng.random_ratio(1, 3) => nodes[at].wake(),
                 Undo::Resume(at) => nodes[at].resume(),
@@ -462,6 +512,12 @@ impl Faults {
 fn leader_of(group: Option<usize>, nodes: &[SimNode]) -> Option<&SimNode> {
     let mut members = nodes.iter().filter(|node| node.group() == group);
     members.find(|node| node.inspect(None).is_some_and(|seen| seen.leads))
+}
+
+/// The hosts that send requests to replicas: the coordinators, and the host of all clients.
+fn callers(nodes: &[SimNode]) -> Vec<HostAddr> {
+    let coordinators = nodes.iter().filter(|node| node.group().is_none()).map(|node| node.addr);
+    coordinators.chain([nodes.len()]).collect()
 }
 
 fn cut_off_leader(kind: FaultKind, group: Option<usize>, net: &Net, nodes: &[SimNode]) {

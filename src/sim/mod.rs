@@ -183,6 +183,8 @@ impl SimRun {
 
         let faults = if config.is_planned {
             Faults::planned(rng.next_u64())
+        } else if config.has(Limit::RememberedReply) && layout.coordinators > 0 {
+            Faults::beginning_with_lost_replies(rng.next_u64())
         } else {
             Faults::new(rng.next_u64())
         };
