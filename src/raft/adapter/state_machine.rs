@@ -7,7 +7,6 @@ use std::io;
 use std::mem;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
@@ -96,7 +95,7 @@ impl StateMachine {
     pub(crate) fn new(state: State, snapshots: &Snapshots, watch_history: u64) -> Self {
         let changes = ChangeFeed::new(watch_history, state.next_index());
         let shared = SharedState::default();
-        shared.snapshot_demand().loaded_bytes.store(state.snapshot_bytes_max(), Relaxed);
+        shared.snapshot_demand().observe_loaded(state.snapshot_bytes_max());
         shared.change(|empty| *empty = State { changes: Some(EntryChanges::default()), ..state });
 
         Self {
@@ -143,12 +142,17 @@ impl StateMachine {
     /// Applies one large entry to a clone of the state, on another thread.
     async fn apply_aside(&self, (entry, responder): EntryResponder<TypeConfig>) -> io::Result<()> {
         let entry = convert::entry(entry);
-        self.state.snapshot_demand().observe(&entry);
 
         // Readers keep using the current state meanwhile.
         let mut next = self.state.frozen();
         let index = entry.id.index;
-        let (verdict, mut next) = on_thread(move || (apply(&mut next, &entry), next)).await?;
+        let shared = self.state.clone();
+        let (verdict, mut next) = on_thread(move || {
+            let verdict = apply(&mut next, &entry);
+            shared.snapshot_demand().observe(&entry, next.snapshot_bytes_max());
+            (verdict, next)
+        })
+        .await?;
         let changes = next.take_changes();
         self.checkpoints.record(&next);
 
@@ -189,6 +193,7 @@ impl StateMachine {
         })
         .await?;
 
+        self.state.snapshot_demand().observe_loaded(new.snapshot_bytes_max());
         self.state.change(|state| *state = State { changes: Some(EntryChanges::default()), ..new });
         Ok(())
     }
@@ -217,7 +222,7 @@ impl StateMachine {
 
             let verdict = apply(state, &entry);
             self.checkpoints.record(state);
-            self.state.snapshot_demand().observe(&entry);
+            self.state.snapshot_demand().observe(&entry, state.snapshot_bytes_max());
             changes.push((entry.id.index, state.take_changes()));
             if let Some(responder) = responder {
                 results.push((responder, verdict));

@@ -13,4 +13,5 @@ pub(crate) mod long_results;
 pub(crate) mod mailboxes;
 pub(crate) mod memory_budget;
 pub(crate) mod shared_state;
+pub(crate) mod snapshot_demand;
 pub(crate) mod storage;

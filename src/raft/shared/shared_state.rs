@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sagedb_protocol::log::{Entry, Payload};
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
+use crate::raft::shared::snapshot_demand::SnapshotDemand;
 use crate::store::footprint::Footprint;
 use crate::store::map::indexing::Indexing;
 use crate::store::state::State;
@@ -46,31 +46,6 @@ struct LockedState {
     group_name: OnceLock<Arc<str>>,
     indexer: IndexerSignals,
     snapshot_demand: SnapshotDemand,
-}
-
-/// What the state machine tells the task that decides on snapshots.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotDemand {
-    /// [`State::snapshot_bytes_max`] before the log was replayed at the start.
-    pub(crate) loaded_bytes: AtomicU64,
-    /// The index after the last entry that has requested a snapshot, or 0.
-    requested_until: AtomicU64,
-}
-
-impl SnapshotDemand {
-    /// Records whether an entry requests a snapshot.
-    pub(crate) fn observe(&self, entry: &Entry) {
-        if let Payload::Batch(batch) = &entry.payload
-            && batch.requests_snapshot()
-        {
-            self.requested_until.store(entry.id.index + 1, Ordering::Relaxed);
-        }
-    }
-
-    /// The last entry that has requested a snapshot.
-    pub(crate) fn requested_at(&self) -> Option<Index> {
-        self.requested_until.load(Ordering::Relaxed).checked_sub(1)
-    }
 }
 
 /// Connects a state with the task that updates its [search indexes](crate::store::map::indexing).

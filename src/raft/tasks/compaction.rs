@@ -21,7 +21,7 @@
 //! it is purged once followers and the archive have it. With a full disk, the replica waits only
 //! [`FULL_DISK_GRACE`] for them.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::mem;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -63,9 +63,6 @@ const FREED_RATIO: u64 = 16;
 /// The state must also have shrunk by this many bytes, unless a whole log segment would be freed.
 const SHRUNK_BYTES_MIN: u64 = 1024 * 1024;
 
-/// A state that has lost most of its data gets a snapshot only if it has lost this many bytes.
-const DELETED_BYTES_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
-
 /// Takes snapshots and purges the log for as long as the replica runs.
 pub(crate) async fn run(replica: Replica) {
     let ReplicaInner { group, storage, state, snapshot_sends: sends, options, .. } = &*replica;
@@ -77,9 +74,12 @@ pub(crate) async fn run(replica: Replica) {
 
     // The log of the previous process counts, too, once it is applied.
     let mut schedule = SnapshotSchedule::new(limit(), wal.bytes());
-    schedule.peak_bytes = state.snapshot_demand().loaded_bytes.load(Relaxed);
+    let demand = state.snapshot_demand();
     let newest = || snapshots.newest()?.last.map(|id| id.index);
     let mut snapshot_last = newest();
+    // The last entry of the newest snapshot that was completed while one was demanded. The log is
+    // purged up to there, even if that takes until after the next snapshot.
+    let mut purge_until = None;
     let mut appended_before = wal.bytes_appended();
     // Since when a disk is full, or since the newest snapshot if that is later.
     let mut full_since: Option<Instant> = None;
@@ -94,7 +94,10 @@ pub(crate) async fn run(replica: Replica) {
         appended_before = appended;
         let applied = state.applied_index();
         if newest() != snapshot_last {
-            snapshot_last = newest();
+            let previous = mem::replace(&mut snapshot_last, newest());
+            if demand.requested_at().max(demand.shrunk_at()) > previous {
+                purge_until = snapshot_last;
+            }
             schedule.limit = limit();
             schedule.record_completion();
             full_since = None;
@@ -124,10 +127,10 @@ pub(crate) async fn run(replica: Replica) {
 
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state_bytes);
-        let is_requested = state.snapshot_demand().requested_at() > snapshot_last;
         // A snapshot in the middle of `FLUSHALL` would be obsolete at once.
-        let frees_log = held == 0 && (is_requested || (schedule.is_mostly_gone() && !is_shrinking));
-        let is_due = (frees_log || schedule.is_due(held))
+        let is_demanded = demand.requested_at() > snapshot_last
+            || (demand.shrunk_at() > snapshot_last && !is_shrinking);
+        let is_due = ((is_demanded && held == 0) || schedule.is_due(held))
             && storage.reserve.has_space_for_snapshot(next_bytes);
 
         let frees_space = is_tight
@@ -142,7 +145,7 @@ pub(crate) async fn run(replica: Replica) {
             if group.raft.trigger().snapshot().await.is_err() {
                 return;
             }
-            schedule.record_start(frees_log);
+            schedule.record_start();
             sends.stop_retaining();
         }
 
@@ -153,12 +156,13 @@ pub(crate) async fn run(replica: Replica) {
         // the others has not been enough.
         let has_lasting_excess = had_excess && excess > 0;
         had_excess = excess > 0;
+        let is_purge_due = wal.purged().map(|purged| purged.index) < purge_until;
         let (keep, needed) = if full_since.is_some_and(|at| at.elapsed() >= FULL_DISK_GRACE) {
             // Purge no further than the snapshot that has had its grace period.
             (0, Some(snapshot_last.map_or(0, |last| last + 1)))
         } else if has_lasting_excess {
             (0, unarchived)
-        } else if excess > 0 || is_tight || schedule.should_purge() {
+        } else if excess > 0 || is_tight || is_purge_due {
             (0, unarchived.into_iter().chain(first_unreplicated(group)).min())
         } else if options.archive.is_some() {
             (options.keep_log_entries, unarchived)
@@ -245,10 +249,6 @@ struct SnapshotSchedule {
     /// The size of the state now, and its least and greatest size since the newest snapshot began.
     state_bytes: u64,
     state_range: Option<(u64, u64)>,
-    /// As the greatest size, but including the time before the replica has started.
-    peak_bytes: u64,
-    /// Whether the last snapshot was requested, or started after most of the data was gone.
-    frees_log: bool,
 }
 
 impl SnapshotSchedule {
@@ -261,8 +261,6 @@ impl SnapshotSchedule {
             due: randomized(limit),
             state_bytes: 0,
             state_range: None,
-            peak_bytes: 0,
-            frees_log: false,
         }
     }
 
@@ -271,22 +269,6 @@ impl SnapshotSchedule {
         let (least, greatest) = self.state_range.unwrap_or((bytes, bytes));
         self.state_bytes = bytes;
         self.state_range = Some((least.min(bytes), greatest.max(bytes)));
-        self.peak_bytes = self.peak_bytes.max(bytes);
-    }
-
-    /// Whether the state has lost more than half of its data since the newest snapshot began. The
-    /// next snapshot then writes less than it frees.
-    fn is_mostly_gone(&self) -> bool {
-        let deleted = self.peak_bytes - self.state_bytes;
-        deleted > self.state_bytes.max(DELETED_BYTES_MIN)
-    }
-
-    /// Whether to purge all of the log that the newest snapshot covers.
-    ///
-    /// A snapshot that was due for another reason may have captured the state after a `FLUSHALL`
-    /// already. Then no further one follows, so this must not depend only on the reason.
-    fn should_purge(&self) -> bool {
-        self.frees_log || self.is_mostly_gone()
     }
 
     /// Whether a snapshot would free space, if the newest one has `snapshot_bytes`: the state has
@@ -314,12 +296,10 @@ impl SnapshotSchedule {
     }
 
     /// Records that a snapshot was started, unless one is in progress.
-    fn record_start(&mut self, frees_log: bool) {
+    fn record_start(&mut self) {
         if self.covered.is_none() {
             self.covered = Some(self.bytes);
             self.state_range = Some((self.state_bytes, self.state_bytes));
-            self.frees_log = frees_log || self.is_mostly_gone();
-            self.peak_bytes = self.state_bytes;
         }
     }
 
@@ -368,46 +348,15 @@ mod tests {
         assert!(!schedule.is_due(0), "three quarters of the limit are needed at least");
         schedule.bytes += LIMIT / 2;
         assert!(schedule.is_due(0) && !schedule.is_due(LIMIT), "a follower may need the log");
-        schedule.record_start(false);
+        schedule.record_start();
         schedule.bytes += LIMIT / 2;
-        schedule.record_start(false);
+        schedule.record_start();
         assert!(schedule.is_due(0), "until the snapshot is complete");
         schedule.record_completion();
         assert_eq!(schedule.bytes, LIMIT / 2, "the snapshot does not cover later entries");
         schedule.record_completion();
         assert_eq!(schedule.bytes, 0, "the leader sent a snapshot");
         assert!(SnapshotSchedule::new(LIMIT, 7 * LIMIT).is_due(0));
-    }
-
-    #[test]
-    fn a_snapshot_is_due_once_when_most_of_much_data_is_gone() {
-        const MIB: u64 = 1024 * 1024;
-        for (sizes, is_gone) in
-            [(&[600, 0][..], true), (&[0, 600, 299], true), (&[600, 300], false), (&[20, 0], false)]
-        {
-            let mut schedule = SnapshotSchedule::new(LIMIT, 0);
-            for size in sizes {
-                schedule.observe(size * MIB);
-            }
-            assert_eq!(schedule.is_mostly_gone(), is_gone, "{sizes:?}");
-            schedule.record_start(is_gone);
-            assert!(!schedule.is_mostly_gone());
-        }
-    }
-
-    #[test]
-    fn the_log_is_purged_if_a_flush_coincides_with_a_regular_snapshot() {
-        const DATA: u64 = 100 * 1024 * 1024;
-        // The sizes of the state before the snapshot is started, and after that.
-        for (before, after, purges) in [(0, 0, true), (DATA, 0, true), (DATA, DATA, false)] {
-            let mut schedule = SnapshotSchedule::new(LIMIT, LIMIT);
-            schedule.observe(DATA);
-            schedule.observe(before);
-            schedule.record_start(false);
-            schedule.observe(after);
-            schedule.record_completion();
-            assert_eq!(schedule.should_purge(), purges, "{before}, {after}");
-        }
     }
 
     #[test]

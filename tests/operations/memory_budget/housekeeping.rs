@@ -299,6 +299,15 @@ async fn a_backup_that_is_not_read_refuses_no_write() {
     write(url, &more, LARGE_BYTES, &AtomicUsize::new(0)).expect("no write is refused");
 }
 
+/// Waits until a node without data keeps only the newest segments of its log.
+async fn until_compacted(world: &World, node: &Node) {
+    until("only the log's newest segments are left", async || {
+        let mib = disk_bytes(&world.directory().join(&node.launch.name)) >> 20;
+        if mib <= 48 { Ok(()) } else { Err(format!("{mib} MiB")) }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: 127.0.0.2"]
 async fn flushed_data_leaves_all_disks_and_is_not_loaded_again() {
@@ -308,17 +317,29 @@ async fn flushed_data_leaves_all_disks_and_is_not_loaded_again() {
     cmd("FLUSHALL").exec(&mut redis(&nodes[0].url)).expect("flushed");
 
     for node in &nodes {
-        until("only the log's newest segments are left", async || {
-            let mib = disk_bytes(&world.directory().join(&node.launch.name)) >> 20;
-            if mib <= 48 { Ok(()) } else { Err(format!("{mib} MiB")) }
-        })
-        .await;
+        until_compacted(&world, node).await;
     }
 
     nodes[0].kill();
     world.start(&mut nodes[0]).await;
     let peak = info(&nodes[0], "used_memory_peak");
     assert!(peak < 64 * MIB, "{} MiB", peak / MIB);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn flushed_data_leaves_the_disk_if_its_writes_and_the_flush_are_replayed_at_once() {
+    let mut world = World::new();
+    let mut nodes = start(&mut world, &["--snapshot-log-size 1GiB"]).await;
+    let node = &mut nodes[0];
+    fs::write(world.directory().join(STALL), "").expect("a file");
+    overwrite(&node.url, 60 * MIB / LARGE_BYTES, LARGE_BYTES, &AtomicUsize::new(0));
+    cmd("FLUSHALL").exec(&mut redis(&node.url)).expect("flushed");
+
+    node.kill();
+    fs::remove_file(world.directory().join(STALL)).expect("snapshots may be written");
+    world.start(node).await;
+    until_compacted(&world, node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
