@@ -16,7 +16,7 @@ const DELETED_BYTES_MIN: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
 
 /// What the state machine tells the task that decides on snapshots.
 ///
-/// Sizes are those of [`State::snapshot_bytes_max`](crate::store::state::State::snapshot_bytes_max).
+/// Sizes are those of [`crate::store::state::State::snapshot_bytes_max`].
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotDemand {
     /// The greatest size of the state since it was loaded, or since it last lost most of its data.
