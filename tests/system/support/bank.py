@@ -53,8 +53,11 @@ class Bank(Workers):
         total = sum(int(values[account]) for account in ACCOUNTS)
         assert total == OPENING_BALANCE * len(ACCOUNTS), f"the total is {total}"
 
-        lost = [key for key, at in self.acknowledged.items() if at < complete_until and key not in values]
+        # The workers may still be adding receipts.
+        acknowledged, sent = self.acknowledged.copy(), self.sent.copy()
+
+        lost = [key for key, at in acknowledged.items() if at < complete_until and key not in values]
         assert not lost, f"acknowledged, but not restored: {lost}"
 
-        early = [key for key, at in self.sent.items() if at > nothing_after and key in values]
+        early = [key for key, at in sent.items() if at > nothing_after and key in values]
         assert not early, f"restored, but sent later: {early}"
