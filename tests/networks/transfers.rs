@@ -251,6 +251,39 @@ async fn trickle() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_failed_handover_is_repeated_only_when_the_large_entries_have_arrived() {
+    let mut thin = Thin::new(SMALL);
+    let group = thin.group("red", 2, &[]).await;
+    let leader = group.leader().await;
+    let successor = group.follower().await;
+    let url = group.url(leader);
+    let link = &thin.links[successor];
+    let http = &thin.world.http;
+
+    // A new leader learns only from an acknowledgment that its follower lacks few entries. So the
+    // log has many small entries, and two large ones.
+    for _ in 0..50 {
+        http.put(url, "small", "v").await.expect(200);
+    }
+    let lead = async {
+        until("the transfer has begun", async || {
+            let bytes = link.bytes.load(Relaxed);
+            if bytes >= thin.value.len() / 10 { Ok(()) } else { Err(format!("{bytes} bytes")) }
+        })
+        .await;
+        thin.world.sage(url, &["member", "lead", &link.url]).await.exited(0);
+    };
+
+    // The first handover fails, which may end the writes with an error.
+    tokio::join!(http.put(url, "a", &thin.value), http.put(url, "b", &thin.value), lead);
+
+    assert_eq!(group.leader().await, successor);
+    let failures = group.log(leader).matches("the successor did not take over").count();
+    assert!(failures <= 1, "{failures} handovers have failed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes 30 s"]
 async fn long_run_a_follower_forwards_24_mb_once() {
     through_a_follower(FULL).await;

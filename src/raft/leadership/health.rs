@@ -87,7 +87,8 @@ pub(crate) struct MemberHealth {
     pub(crate) pong: Pong,
     /// The round-trip time to the member.
     pub(crate) distance: Duration,
-    /// The number of entries that the member lacks. Only a leader knows.
+    /// The number of entries that the member lacks. Only a leader knows, and only once the member
+    /// has an entry of its term.
     pub(crate) lag: Option<Index>,
 }
 

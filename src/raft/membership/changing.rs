@@ -237,12 +237,9 @@ impl Replica {
         let members = self.group.configured_members();
         let voters = self.group.voters();
 
-        let metrics = self.group.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let last = metrics.last_log.map_or(0, |id| id.index);
-        let replication = metrics.replication.iter().flatten();
-        let up_to_date = replication
-            .filter(|(_, matched)| matched.is_some_and(|matched| matched.index + LAG_MAX >= last));
+        let is_up_to_date = |node: &NodeId| self.lag_of(*node).is_some_and(|lag| lag <= LAG_MAX);
+        let nodes = members.iter().map(|member| member.node);
+        let up_to_date = nodes.filter(is_up_to_date).chain([me]).collect();
 
         MembershipView {
             me,
@@ -250,7 +247,7 @@ impl Replica {
             voters: voters.into_iter().collect(),
             responding: responding.chain([me]).collect(),
             heard: heard.into_iter().chain([me]).collect(),
-            up_to_date: up_to_date.map(|(node, _)| *node).chain([me]).collect(),
+            up_to_date,
             quorum: self.options.quorum as usize,
         }
     }

@@ -171,12 +171,17 @@ impl Replica {
         }
     }
 
-    /// The number of entries that a member lacks. Only a leader knows.
-    fn lag_of(&self, node: NodeId) -> Option<Index> {
+    /// The number of entries that a member lacks. Only a leader knows, and only once the member has
+    /// an entry of its term.
+    ///
+    /// Until then, the member is not up to date, however few entries it lacks. On a thin link, one
+    /// entry can outlast a handover, and the election after each failed one restarts its transfer.
+    pub(crate) fn lag_of(&self, node: NodeId) -> Option<Index> {
         let metrics = self.group.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let matched = (*metrics.replication.as_ref()?.get(&node)?)?;
-        Some(metrics.last_log?.index.saturating_sub(matched.index))
+        let last = metrics.last_log?;
+        (matched.leader_id == last.leader_id).then(|| last.index.saturating_sub(matched.index))
     }
 
     fn raft_state(&self) -> RaftState {
