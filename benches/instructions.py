@@ -58,7 +58,10 @@ WORKLOADS = {
     "HSET, pipelined": Workload(["HSET", "h:{some:08}", "a", VALUE, "b", "{key}"], pipeline=16, packets=20),
     "LPUSH, pipelined": Workload(["LPUSH", "l:{few:08}", VALUE], pipeline=16, packets=20),
     "ZADD, pipelined": Workload(["ZADD", "board", "{some}", "m:{key:08}"], pipeline=16, packets=20),
-    "job script": Workload(["EVAL", JOB, "2", "jobs:id", "jobs:wait", VALUE], pipeline=1, packets=50),
+    # Under valgrind, the batches of several clients' scripts vary too much for a comparison.
+    "script, one client": Workload(
+        ["EVAL", JOB, "2", "jobs:id", "jobs:wait", VALUE], pipeline=1, packets=300, clients=1
+    ),
 }
 
 
