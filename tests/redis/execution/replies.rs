@@ -313,10 +313,11 @@ async fn short_replies_survive_a_crash_of_the_leader_after_many_others() {
 #[ignore = "slow"]
 async fn a_pipeline_of_large_pops_loses_no_job_when_its_leader_is_killed() {
     const JOBS: usize = 300;
+    const JOB_BYTES: usize = 10_000;
     let mut world = World::new();
     let ([mut group], producer) = world.cluster([3]).await;
     let mut consumer = world.start_coordinator([&group]).await;
-    push(&producer.url, 0..JOBS, 10_000);
+    push(&producer.url, 0..JOBS, JOB_BYTES);
 
     // The followers are frozen until the first pops are in the leader's log. Then the consumer's
     // node is, so that their replies die with the leader.
@@ -331,9 +332,12 @@ async fn a_pipeline_of_large_pops_loses_no_job_when_its_leader_is_killed() {
         group.signal(*at, Signal::STOP);
     }
     worker.send_pipeline(&["RPOP jobs"; JOBS]).expect("sent");
-    until("the leader has logged the replies", async || match logged(&group).await? - before {
-        500_000.. => Ok(()),
-        bytes => Err(format!("{bytes} bytes")),
+
+    // The first entry usually has 1 MiB of replies. But a leader that is preempted ends the request
+    // early, and gets the remaining pops only after the commit. So only one reply is certain.
+    until("the leader has logged the first replies", async || {
+        let bytes = logged(&group).await? - before;
+        if bytes >= JOB_BYTES as u64 { Ok(()) } else { Err(format!("{bytes} bytes")) }
     })
     .await;
     signal(&mut consumer, Signal::STOP);
