@@ -9,6 +9,7 @@
 //! | a block | the keys that have a chunk in it |
 //! | the header | the users, the settings, the search indexes and the ring |
 
+use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek};
 use std::sync::Arc;
 
@@ -195,7 +196,10 @@ struct Records {
     incomplete: Option<(Key, Item)>,
     /// Whether a block was skipped since the last complete key.
     has_skipped: bool,
-    txns: Vec<OpenTxn>,
+    /// The encoded records after the keys: remembered results, and then open transactions.
+    after_keys: Vec<u8>,
+    /// The records among these that look like open transactions.
+    likely_txns: Vec<OpenTxn>,
     lost: Lost,
 }
 
@@ -212,18 +216,21 @@ impl Records {
         let mut chunks: Vec<(&[u8], (Key, Chunk))> = Vec::new();
         let mut rest = block;
         let mut after = block;
-        while let Ok(chunk) = take(&mut after) {
+        while self.after_keys.is_empty()
+            && let Ok(chunk) = take(&mut after)
+        {
             chunks.push((rest, chunk));
             rest = after;
         }
 
         let txns = loop {
-            match open_txns_in(rest) {
+            match likely_txns_in(rest) {
                 Ok(txns) => break txns,
                 Err(error) => (rest, _) = chunks.pop().ok_or(error)?,
             }
         };
-        self.txns.extend(txns);
+        self.after_keys.extend_from_slice(rest);
+        self.likely_txns.extend(txns);
         chunks.into_iter().try_for_each(|(_, (key, chunk))| self.add_chunk(key, &chunk))
     }
 
@@ -256,11 +263,13 @@ impl Records {
     fn finish(mut self, header: Option<&Header>) -> State {
         let may_lack_txns = self.has_skipped;
         self.end_range(None);
-        let Self { map, txns, mut lost, .. } = self;
+        let Self { map, after_keys, likely_txns, mut lost, .. } = self;
 
         let mut state = header.map(Header::to_state).unwrap_or_default();
         state.map = map.finish();
-        for txn in txns {
+
+        let counted_txns = header.and_then(|header| counted_txns_in(&after_keys, header));
+        for txn in counted_txns.unwrap_or(likely_txns) {
             // A record that is refused counts as lost.
             state.open_txns.restore(txn).ok();
         }
@@ -279,19 +288,50 @@ impl Records {
     }
 }
 
-/// Decodes the records after the keys: skips remembered results, and returns open transactions.
-fn open_txns_in(mut records: &[u8]) -> Result<Vec<OpenTxn>, ReadError> {
+/// The open transactions in the records after the keys, if the header's counts fit those records.
+fn counted_txns_in(mut records: &[u8], header: &Header) -> Option<Vec<OpenTxn>> {
+    for _ in 0..header.remembered {
+        take::<Remembered>(&mut records).ok()?;
+    }
+    decode_txns(records).filter(|txns| txns.len() as u64 == header.open_txns)
+}
+
+/// Without counts: skips remembered results until the other records look like open transactions.
+fn likely_txns_in(mut records: &[u8]) -> Result<Vec<OpenTxn>, ReadError> {
     loop {
-        let mut rest = records;
-        let mut txns = Vec::new();
-        while !rest.is_empty()
-            && let Ok(txn) = take(&mut rest)
-        {
-            txns.push(txn);
-        }
-        if rest.is_empty() {
+        if let Some(txns) = decode_txns(records).filter(|txns| are_plausible(txns)) {
             return Ok(txns);
         }
         take::<Remembered>(&mut records)?;
     }
+}
+
+/// Decodes all of `records` as open transactions.
+fn decode_txns(mut records: &[u8]) -> Option<Vec<OpenTxn>> {
+    let mut txns = Vec::new();
+    while !records.is_empty() {
+        txns.push(take(&mut records).ok()?);
+    }
+    Some(txns)
+}
+
+/// Whether a group could have written these records.
+///
+/// That they decode is not enough. For example, a remembered result with the log index 60 also
+/// decodes as a decision with 60 participants, which are made of the bytes of the next records.
+fn are_plausible(txns: &[OpenTxn]) -> bool {
+    let are_in_order = txns.is_sorted_by(|first, second| match (first, second) {
+        (OpenTxn::Prepared(first, _), OpenTxn::Prepared(second, _)) => first < second,
+        (OpenTxn::Decided(first, _), OpenTxn::Decided(second, _)) => first < second,
+        (OpenTxn::Prepared(..), OpenTxn::Decided(..)) => true,
+        (OpenTxn::Decided(..), OpenTxn::Prepared(..)) => false,
+    });
+
+    let has_distinct_participants = |txn: &OpenTxn| match txn {
+        OpenTxn::Prepared(..) => true,
+        OpenTxn::Decided(_, decided) => {
+            decided.groups.iter().collect::<BTreeSet<_>>().len() == decided.groups.len()
+        }
+    };
+    are_in_order && txns.iter().all(has_distinct_participants)
 }

@@ -1,9 +1,13 @@
 //! What is salvaged from a corrupt file.
 
 use sagedb_base::limits::SNAPSHOT_BLOCK_BYTES;
+use sagedb_protocol::output::{Applied, Output};
+use sagedb_types::ids::SessionId;
+use sagedb_types::kv::write_id::SessionWriteId;
 
 use super::bytes::sections;
 use super::*;
+use crate::store::dedup::Remembered;
 
 /// Salvages a file of `state`. Each key must be right or lost. Returns the names of the lost ones.
 fn lost_keys(state: &State, file: &[u8]) -> Vec<String> {
@@ -29,7 +33,7 @@ fn flipped(file: &[u8], offsets: &[usize]) -> Vec<u8> {
 }
 
 proptest! {
-    /// The end mark is corrupt, so each record must be told from the others by its content.
+    /// The end mark is corrupt, so nothing is lost.
     #[test]
     fn keys_results_and_transactions_are_told_apart(state in states()) {
         let file = encoded(&state);
@@ -37,6 +41,27 @@ proptest! {
         let salvaged = salvage(io::Cursor::new(&file), file.len() as u64).unwrap();
         prop_assert_eq!(&salvaged.map, &state.map);
         prop_assert_eq!(&salvaged.open_txns, &state.open_txns);
+    }
+}
+
+#[test]
+fn a_remembered_result_is_not_taken_for_a_decision() {
+    let session = SessionId(10);
+    let write = SessionWriteId { session, slot: 0, seq: 1 };
+
+    // Read as a decision, the index is a length. So some of these end exactly where a record does.
+    for index in 1..200 {
+        let mut state = small();
+        let applied = Applied { index, ts: 990, result: Ok(Output::Done) };
+        state.dedup.restore(Remembered::Session { session, used_min: 0 }).unwrap();
+        state.dedup.restore(Remembered::Slot { write, applied }).unwrap();
+        let intact = encoded(&state);
+
+        for (corrupt, offset) in [("end mark", intact.len() - 1), ("header", 20)] {
+            let file = flipped(&intact, &[offset]);
+            let salvaged = salvage(io::Cursor::new(&file), file.len() as u64).unwrap();
+            assert_eq!(salvaged.open_txns, state.open_txns, "index {index}, corrupt {corrupt}");
+        }
     }
 }
 
