@@ -83,11 +83,14 @@ async fn a_pop_is_consumed_once_its_client_has_read_the_response() {
     }
     post(&world, url, "/", pop("pooled")).await.expect(200);
 
-    // The next request confirms the pop, although the response to that stays unread.
+    // A later request confirms the pop, although the response to that stays unread. The first one
+    // may not count: if it arrives at once, the node can't tell it from a pipelined request.
     let mut worker = Raw::sending(url, request("/", "", &pop("reset-later")));
     while !worker.line().is_empty() {}
-    worker.send(request("/", "", &json!(["SET", "next", 1])));
-    until_reply(&mut client, "GET next", "1").await;
+    for value in ["1", "2"] {
+        worker.send(request("/", "", &json!(["SET", "next", value])));
+        until_reply(&mut client, "GET next", value).await;
+    }
     drop(worker);
 
     let curl = format!("curl -s {} -d '{}'", stopped.url, pop("stopped"));
