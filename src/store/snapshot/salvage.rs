@@ -9,12 +9,12 @@
 //! | a block | the keys that have a chunk in it |
 //! | the header | the users, the settings, the search indexes and the ring |
 
-use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek};
 use std::sync::Arc;
 
 use keyspace::chunk::Chunk;
 use sagedb_base::limits::{SNAPSHOT_BLOCK_BYTES_MAX, SNAPSHOT_HEADER_BYTES_MAX};
+use sagedb_types::ids::GroupId;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 
@@ -315,10 +315,7 @@ fn decode_txns(mut records: &[u8]) -> Option<Vec<OpenTxn>> {
     Some(txns)
 }
 
-/// Whether a group could have written these records.
-///
-/// That they decode is not enough. For example, a remembered result with the log index 60 also
-/// decodes as a decision with 60 participants, which are made of the bytes of the next records.
+/// Whether a group could have written these records. That they decode is not enough.
 fn are_plausible(txns: &[OpenTxn]) -> bool {
     let are_in_order = txns.is_sorted_by(|first, second| match (first, second) {
         (OpenTxn::Prepared(first, _), OpenTxn::Prepared(second, _)) => first < second,
@@ -326,12 +323,24 @@ fn are_plausible(txns: &[OpenTxn]) -> bool {
         (OpenTxn::Prepared(..), OpenTxn::Decided(..)) => true,
         (OpenTxn::Decided(..), OpenTxn::Prepared(..)) => false,
     });
+    are_in_order && !txns.iter().any(is_remembered_result)
+}
 
-    let has_distinct_participants = |txn: &OpenTxn| match txn {
-        OpenTxn::Prepared(..) => true,
-        OpenTxn::Decided(_, decided) => {
-            decided.groups.iter().collect::<BTreeSet<_>>().len() == decided.groups.len()
-        }
-    };
-    are_in_order && txns.iter().all(has_distinct_participants)
+/// Whether this is a remembered result that has decoded as a decision.
+///
+/// After the write's id, both continue with three numbers:
+///
+/// | record | first | second | third |
+/// |---|---|---|---|
+/// | a result | its log index | its time | 0 for success, 1 for failure |
+/// | a decision | the number of participants | a participant | another one, or the timeout |
+///
+/// Group ids are random and a timeout is a time since the epoch, so the third number tells.
+fn is_remembered_result(txn: &OpenTxn) -> bool {
+    let OpenTxn::Decided(_, decided) = txn else { return false };
+    match decided.groups[..] {
+        [] => true,
+        [_] => decided.timeout_at <= 1,
+        [_, GroupId(third), ..] => third <= 1,
+    }
 }
