@@ -109,6 +109,10 @@ const FAILOVER_KINDS: [FaultKind; 4] =
 const FAILOVER_RUNS_ONE_IN: u32 = 8;
 /// One of this many runs has no faults of clocks, so that the groups' times must be right.
 const RIGHT_CLOCKS_ONE_IN: u32 = 4;
+/// With this extra weight, about a quarter of the faults in a mix are full disks.
+const FULL_DISK_WEIGHT: usize = 12;
+/// The space that a full disk has left, in percent of its reserve. Half of the time, it has none.
+const FREE_DISK_PERCENTS: [usize; 6] = [0, 0, 0, 10, 50, 100];
 
 /// The error of a wall clock that was set: up to five days.
 const CLOCK_STEP_MS: Range<i64> = -432_000_000..432_000_000;
@@ -180,6 +184,14 @@ impl Faults {
     /// long enough to commit a write, fail over, and answer the retry before its client times out.
     pub(in crate::sim) fn beginning_with_lost_replies(seed: u64) -> Self {
         Self { first: Some(FaultKind::LoseReplies), ..Self::new(seed) }
+    }
+
+    /// Makes [`FaultKind::FullDisk`] frequent, if the mix has it. Few runs have small disks, and a
+    /// replica stops only if its files must grow while no space is left.
+    pub(in crate::sim) fn favor_full_disks(&mut self) {
+        if self.mix.contains(&FaultKind::FullDisk) {
+            self.mix.extend([FaultKind::FullDisk; FULL_DISK_WEIGHT]);
+        }
     }
 
     /// Only planned events.
@@ -385,7 +397,8 @@ impl Faults {
         let group = nodes[at].group();
         let all = self.rng.random::<bool>();
         for node in nodes.iter_mut().filter(|it| it.addr == at || all && it.group() == group) {
-            node.fill_disk(Some([0, 10, 50, 100][self.rng.random_range(0..4)]));
+            let free = FREE_DISK_PERCENTS[self.rng.random_range(0..FREE_DISK_PERCENTS.len())];
+            node.fill_disk(Some(free));
             self.undo.push((now + self.rng.random_range(FULL_MS), Undo::FreeDisk(node.addr)));
         }
     }

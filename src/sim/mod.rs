@@ -181,13 +181,16 @@ impl SimRun {
         let redis = RedisClients::new(&net, layout.replicas()..addr, config);
         let operator = SimOperator::new(&net, addr, layout.groups, config, &conditions);
 
-        let faults = if config.is_planned {
+        let mut faults = if config.is_planned {
             Faults::planned(rng.next_u64())
         } else if config.has(Limit::RememberedReply) && layout.coordinators > 0 {
             Faults::beginning_with_lost_replies(rng.next_u64())
         } else {
             Faults::new(rng.next_u64())
         };
+        if config.has(Limit::DiskSpace) {
+            faults.favor_full_disks();
+        }
         net.record(format_args!("{layout}, {config:?}, {conditions:?}, {faults:?}"));
 
         let invariants = layout.groups.iter().map(|_| Invariants::default()).collect();

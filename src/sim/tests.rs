@@ -60,6 +60,8 @@ fn no_seed_finds_a_violation() {
     }
     println!("seeds that reached each limit: {runs_at_limit:?}");
     if seeds.end - seeds.start >= COVERING_SEEDS {
-        assert!(runs_at_limit.values().all(|runs| *runs > 0), "a limit was never reached");
+        for (limit, runs) in runs_at_limit {
+            assert!(runs > 0, "no seed in {seeds:?} has reached the limit {limit:?}");
+        }
     }
 }
