@@ -29,7 +29,7 @@ VALID = [
     f"{EXISTING},replicas=5,archive.url=s3://b/p,archive.credentialsSecret=aws,"
     "archive.keySecret=key,storage.className=ssd,"
     "extraArgs={--threads=2},extraEnv[0].name=A,extraEnv[0].value=b,"
-    "tolerations[0].key=db,image.pullSecrets[0].name=r",
+    "tolerations[0].key=db,imagePullSecrets[0].name=r",
 ]
 # Each is valid alone, and shows in the manifests.
 OPTIONS = {

@@ -1,34 +1,28 @@
-"""Upgrades from real releases. `.ci/long upgrade` builds their programs.
-
-LAST_SAGE is the last release, which runs beside this version. INCOMPATIBLE_SAGE is 0.5.0, which can't.
-"""
+"""Upgrades from the last release, whose program is LAST_SAGE. `.ci/long upgrade` builds it."""
 
 import json
 import os
-import secrets
 import time
 from datetime import UTC, datetime
 
 import pytest
 
 from support.bank import Bank
-from support.nodes import ADMIN, SAGE
+from support.nodes import SAGE
 from support.processes import CommandError, until
 
 LAST = os.environ.get("LAST_SAGE")
-INCOMPATIBLE = os.environ.get("INCOMPATIBLE_SAGE")
 
 pytestmark = [
     pytest.mark.long(part="upgrade"),
-    pytest.mark.skipif(not (LAST and INCOMPATIBLE), reason="needs the programs of earlier releases"),
+    pytest.mark.skipif(not LAST, reason="needs the program of the last release"),
 ]
-each_release = pytest.mark.parametrize("release", [LAST, INCOMPATIBLE], ids=["last", "incompatible"])
 
 
-def start_release(cluster, program, *flags):
+def start_release(cluster, *flags):
     nodes = [cluster.new_node() for _ in range(3)]
     for node in nodes:
-        node.program = program
+        node.program = LAST
         node.join(nodes, *flags)
     cluster.until_ready()
     return nodes
@@ -110,7 +104,7 @@ def test_a_rolling_upgrade_serves_with_either_version_as_the_leader_and_can_be_r
     archive = cluster.directory / "archive"
     archive.mkdir()
     snapshots = ["--snapshot-log-size", "256KiB", "--keep-log-entries", 0]
-    nodes = start_release(cluster, LAST, "--shards", 6, "--archive", archive, *snapshots)
+    nodes = start_release(cluster, "--shards", 6, "--archive", archive, *snapshots)
     new, old, third = nodes
     [old_level] = levels(old)
     fill(old, 2, 20_000)
@@ -156,11 +150,10 @@ def test_a_rolling_upgrade_serves_with_either_version_as_the_leader_and_can_be_r
         assert " ERROR " not in node.process.output()
 
 
-@each_release
-def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(cluster, release):
+def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(cluster):
     archive = cluster.directory / "archive"
     archive.mkdir()
-    nodes = start_release(cluster, release, "--shards", 3, "--archive", archive)
+    nodes = start_release(cluster, "--shards", 3, "--archive", archive)
     first = nodes[0]
     until("there is a restore point", lambda: "s old" in first.sage("status"))
 
@@ -197,63 +190,8 @@ def test_a_cluster_that_is_killed_during_a_move_and_transactions_loses_nothing(c
         assert restored.count('"ballast:') == len(ballast)
 
 
-def test_a_node_that_was_upgraded_by_mistake_harms_no_other_and_can_go_back(cluster):
-    nodes = start_release(cluster, INCOMPATIBLE, "--shards", 2, "--snapshot-log-size", "64KiB")
-    mistake = cluster.leader(0)
-    others = [node for node in nodes if node is not mistake]
-
-    with Bank(others) as bank:
-        bank.until_more(300)
-        mistake.stop()
-        mistake.program = SAGE
-        mistake.start()
-
-        log = cluster.directory / f"{mistake.name}.log"
-        until("the log explains the upgrade", lambda: "docs/upgrade.md" in log.read_text())
-        bank.until_more(1000)
-        with pytest.raises(OSError, match="503"):
-            mistake.get("/ready")
-
-        restart(mistake, INCOMPATIBLE)
-
-        # Now each commit needs the node that has gone back.
-        others[0].kill()
-        bank.until_more(300)
-
-    bank.audit(mistake.sage("backup", "-"), complete_until=time.time())
-
-
-def test_a_cluster_with_passwords_and_no_tls_is_upgraded_and_then_gets_a_secret(cluster):
-    nodes = start_release(cluster, INCOMPATIBLE)
-
-    first = nodes[0]
-    token = secrets.token_hex(16)
-    assert first.redis("acl", "setuser", ADMIN, "on", f">{token}", "~*", "&*", "+@all") == "OK"
-    assert first.redis("config", "set", "requirepass", "old") == "OK"
-    cluster.password = token
-
-    upgrade(cluster)
-    for node in nodes:
-        node.sage("incr", "count")
-        assert node.redis("auth", "old") == "OK"
-        assert node.redis("get", "count").startswith("NOAUTH")
-
-    until("the open peers are a problem", lambda: "posing as a node" in first.sage("status"))
-
-    (cluster.directory / "peers.secret").write_text(secrets.token_hex(32))
-    for node in nodes:
-        node.stop()
-    for node in nodes:
-        node.start(*node.args, "--peer-secret-file", "peers.secret")
-    cluster.until_ready()
-
-    assert all(int(node.sage("get", "count")) == len(nodes) for node in nodes)
-    assert "posing as a node" not in first.sage("status")
-
-
-@each_release
-def test_indexes_and_collections_at_the_limits_of_their_encodings_survive_an_upgrade(cluster, release):
-    first, _, _ = start_release(cluster, release, "--shards", 2)
+def test_indexes_and_collections_at_the_limits_of_their_encodings_survive_an_upgrade(cluster):
+    first, _, _ = start_release(cluster, "--shards", 2)
     definition = "ON JSON PREFIX 1 doc: SCHEMA $.color AS color TAG"
     assert first.redis("ft.create", "colors", *definition.split()) == "OK"
     assert first.redis("json.set", "doc:1", "$", '{"color":"blue"}') == "OK"

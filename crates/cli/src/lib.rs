@@ -28,16 +28,13 @@ use crate::transfer::migrate;
 #[expect(missing_docs, reason = "clap would show them instead of the help of each command")]
 #[derive(Subcommand, Debug)]
 pub enum ClientCommand {
-    #[command(alias = "set")]
     Put(write::PutArgs),
     Get(read::GetArgs),
     Touch(write::TouchArgs),
     Incr(write::IncrArgs),
     Txn(write::TxnArgs),
     Batch(write::BatchArgs),
-    #[command(aliases = ["rm", "delete"])]
     Del(write::DelArgs),
-    #[command(aliases = ["ls", "keys"])]
     Scan(read::ScanKeysArgs),
     Watch(read::WatchArgs),
     Count(read::CountArgs),

@@ -21,7 +21,7 @@
   {{- $constraints = append $constraints $zones }}
 {{- end }}
 {{- $pullSecrets := list }}
-{{- range concat .Values.imagePullSecrets (.Values.image.pullSecrets | default list) ((.Values.global).imagePullSecrets | default list) }}
+{{- range concat .Values.imagePullSecrets ((.Values.global).imagePullSecrets | default list) }}
   {{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
 {{- end -}}
 metadata:

@@ -254,9 +254,6 @@ fn describe(plan: &ReplacePlan, lost: &[LostShard], time: Option<TimestampMs>) {
     if plan.rebalances {
         remark("the new shard has another name, so keys will move between the shards afterwards");
     }
-    if plan.finalizes {
-        remark("this finalizes the last upgrade, so no node can go back to the previous version");
-    }
 }
 
 impl Source {

@@ -178,16 +178,6 @@ impl Replica {
         self.confirm_done().await
     }
 
-    /// As [`Replica::finalize`], but does not wait for silent members, because they may have been
-    /// lost together with another group.
-    pub(crate) async fn finalize_after_loss(&self) -> Result<(), Error> {
-        if self.state.read(|state| state.level) < versions::NEWEST {
-            self.check_versions().await?;
-            self.raise_level().await?;
-        }
-        Ok(())
-    }
-
     /// Checks that all members support this replica's version. Says which one is silent, if any.
     async fn check_versions(&self) -> Result<Option<String>, Error> {
         let newest = versions::versions().newest;

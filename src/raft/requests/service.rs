@@ -380,11 +380,8 @@ impl Replica {
             | Action::OpenSession { .. }
             | Action::Move(_)
             | Action::EndTxn(_)
-            | Action::EndTxnAfter(..) => self.propose(action, deadline).await,
-            Action::Replace(_) => {
-                self.finalize_after_loss().await?;
-                self.propose(action, deadline).await
-            }
+            | Action::EndTxnAfter(..)
+            | Action::Replace(_) => self.propose(action, deadline).await,
             Action::Acknowledge(_) | Action::Snapshot => {
                 self.admit()?;
                 self.propose(action, deadline).await
@@ -452,19 +449,11 @@ impl Replica {
             let waited_ms = u64::try_from(mark.received.elapsed().as_millis()).unwrap_or_default();
             let earliest_ms = group_ms.saturating_add(waited_ms);
             self.time.at_least(earliest_ms);
-            if self.has_leader_without_time_replies() || planted::bug(Bug::TrustHeartbeat) {
+            if planted::bug(Bug::TrustHeartbeat) {
                 self.time.at_most(earliest_ms, self.time.now());
             }
         }
         Ok(Response::Append(convert::append_reply(&response)))
-    }
-
-    /// Whether the leader runs 0.6.0, whose replies to pings lack the group's time. Then only its
-    /// heartbeats can set back a time that is ahead, and that would end locks after a failover.
-    fn has_leader_without_time_replies(&self) -> bool {
-        let Some(leader) = self.group.leader_id() else { return false };
-        let Some(Ok(pong)) = self.group.peers.health(leader) else { return false };
-        pong.has_leader && pong.leader == Some(leader) && pong.group_ms.is_none()
     }
 
     /// Lets a group adopt this replica. A replica that is founding a group, or is no longer fresh,

@@ -118,18 +118,6 @@ async fn keys_are_listed_and_counted() {
 }
 
 #[tokio::test]
-async fn names_of_commands_in_other_tools_work() {
-    let mut world = World::new();
-    let group = world.start_group("group", 1, &[]).await;
-    let run = async |args: &[&str]| world.sage(group.url(0), args).await;
-    for (list, delete) in [("ls", "rm"), ("keys", "delete")] {
-        run(&["set", "k", "-5"]).await.exited(0);
-        assert_eq!(run(&[list]).await.exited(0), "k\t-5\n");
-        assert_eq!(run(&[delete, "k"]).await.exited(0), "ok (deleted)\n");
-    }
-}
-
-#[tokio::test]
 async fn values_keep_every_byte() {
     let mut world = World::new();
     let group = world.start_group("group", 1, &[]).await;

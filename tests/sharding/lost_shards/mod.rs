@@ -8,6 +8,7 @@ mod unfinished;
 use std::collections::BTreeMap;
 use std::fs;
 
+use sagedb_protocol::versions::OLDEST;
 use redis::{Commands, cmd};
 use serde_json::{Value as Json, json};
 
@@ -298,9 +299,10 @@ async fn a_shard_that_was_lost_before_the_upgrade_was_finalized_is_replaced() {
     let url = &coordinator.url;
     world.sage(url, &["route", "k0", "--timeout", "30s"]).await.exited(0);
 
-    let said =
-        replace(&world, url, &format!("green={} --from backup.jsonl --yes", green.url(0))).await;
-    assert!(said.stderr.contains("finalizes the last upgrade"), "{said:?}");
-    said.exited(0);
+    let args = format!("green={} --from backup.jsonl --yes", green.url(0));
+    replace(&world, url, &args).await.exited(0);
     assert_eq!(world.sage(url, &["count"]).await.exited(0).trim(), "10");
+
+    // The operator can still roll the other shards back.
+    assert_eq!(world.http.json(&format!("{}/status", red.url)).await["level"], OLDEST);
 }

@@ -100,7 +100,7 @@ struct LeadArgs {
 #[derive(Args, Debug)]
 struct ChangeArgs {
     /// Change only this shard
-    #[arg(long = "shard", alias = "group", value_name = "NAME")]
+    #[arg(long = "shard", value_name = "NAME")]
     group: Option<String>,
     #[command(flatten)]
     remote: RemoteArgs,

@@ -50,7 +50,7 @@ pub struct Pong {
     /// The group's time minus its wall clock, in milliseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub clock_offset_ms: Option<i64>,
-    /// The group's time, if it leads. Versions before 0.7.0 omit this.
+    /// The group's time, if it leads.
     #[serde(skip_serializing_if = "is_default")]
     pub group_ms: Option<TimestampMs>,
     /// How it converts dates.

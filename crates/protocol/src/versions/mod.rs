@@ -22,9 +22,10 @@
 //!   (`store::state::State::level`).
 //!
 //! SageDB 0.1.0 to 0.4.0 have the versions 1 to 4, and 0.5.0 still has 4. 0.6.0 has version 5,
-//! which changed existing messages. 0.7.0 has version 6, which only adds to it. Processes below
-//! [`OLDEST`] are refused. Their data is read, and a leader raises its level to [`OLDEST`] before
-//! it executes anything. So only code that reads or replays files needs to know lower levels.
+//! which changed existing messages. 0.7.0 has version 6, which only adds to it, as does version 7.
+//! Processes below [`OLDEST`] are refused. Their data is read, and a leader raises its level to
+//! [`OLDEST`] before it executes anything. So only code that reads or replays files needs to know
+//! lower levels.
 //!
 //! [`ReplicaStatus`]: sagedb_types::http::ReplicaStatus
 
@@ -38,9 +39,9 @@ use crate::peer::Versions;
 use crate::versions::variants::NewVariant;
 
 /// The oldest version that this program supports.
-pub const OLDEST: u8 = 5;
+pub const OLDEST: u8 = 6;
 /// The newest version that this program supports.
-pub const NEWEST: u8 = 6;
+pub const NEWEST: u8 = 7;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

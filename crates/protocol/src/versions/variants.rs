@@ -11,15 +11,16 @@ use serde::ser::{self, Serialize, Serializer};
 /// [`OLDEST`](super::OLDEST). Sorted by name. Change it only together with that version.
 #[rustfmt::skip]
 const VARIANTS: &[(&str, u32)] = &[
-    ("Abort", 9), ("Action", 22), ("BlockingRequest", 3), ("ChannelKind", 3), ("Chunk", 5),
+    ("Abort", 10), ("Action", 23), ("BlockingRequest", 3), ("ChannelKind", 3), ("Chunk", 5),
     ("ClientFilter", 8), ("ClientWrite", 5), ("ClientsRequest", 10), ("Collection", 7),
     ("Condition", 3), ("Consistency", 2), ("Decision", 2), ("Decline", 7), ("EffectOp", 11),
     ("Encoded", 4), ("End", 2), ("GroupMutation", 6), ("HashMutation", 5), ("Holder", 2),
     ("IdmpMutation", 4),
     ("JsonMutation", 1), ("KeyEvent", 77), ("Kind", 6), ("KvRequest", 5), ("Lifetime", 2),
-    ("ListMutation", 4), ("MemberChange", 3), ("Merge", 3), ("MoveStep", 6), ("Mutation", 6),
+    ("ListMutation", 4), ("MemberChange", 3), ("Merge", 4), ("MoveStep", 6), ("Mutation", 6),
     ("Op", 3), ("OpError", 9), ("OpResult", 3), ("Output", 8), ("Payload", 3), ("Phase", 4),
-    ("Predicate", 5), ("RedisWork", 5), ("Reply", 16), ("Request", 32), ("Result", 2),
+    ("Predicate", 5), ("RedisWork", 5), ("ReplaceStep", 5), ("Reply", 16), ("Request", 35),
+    ("Result", 2),
     ("SearchTask", 2), ("ServedBy", 3), ("SetMutation", 2), ("SortedSetMutation", 3),
     ("StreamMutation", 8), ("SubscriptionQuery", 2), ("Txn", 2), ("TxnPosition", 3), ("TxnStep", 3),
     ("Unit", 9), ("ValueKind", 4), ("Want", 6), ("Work", 3), ("Write", 6), ("WriteId", 3),

@@ -116,7 +116,7 @@ pub struct ReplacePlan {
     /// The open transactions that a lost shard was to decide.
     #[schema(value_type = Vec<Object>)]
     pub in_doubt: Vec<TxnId>,
-    /// Whether the replacement finalizes an upgrade.
+    /// Always `false`. The command of 0.7.0 requires this field during a rolling upgrade.
     pub finalizes: bool,
     /// Whether keys will move between the shards afterwards.
     pub rebalances: bool,

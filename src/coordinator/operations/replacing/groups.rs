@@ -7,7 +7,6 @@ use std::time::Duration;
 use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX};
 use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::Identity;
-use sagedb_protocol::versions::NEWEST;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::replace::LostShard;
@@ -164,9 +163,6 @@ fn check_remaining(
         if led.claim.is_none() {
             return Err(format!("shard {} is still joining the ring; try again", other.group.name));
         }
-        if let Some(old) = other.answers.iter().find(|answer| answer.protocol < NEWEST) {
-            return Err(format!("{} runs an older version of sage; upgrade it", old.member.url));
-        }
     }
     Ok(())
 }
@@ -263,9 +259,6 @@ fn as_replacement(replica: &Identity, topology: &Topology, lost: &str) -> Result
     }
     if replica.keys > 0 && !has_joined {
         return Err(format!("holds {} keys, but must be empty", replica.keys));
-    }
-    if replica.protocol < NEWEST {
-        return Err("runs an older version of sage".into());
     }
 
     let urls = replica.members.iter().map(|member| member.url.clone()).collect();

@@ -21,7 +21,6 @@ use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::replacement::{
     Findings, Holdings, Inquiry, ReplaceStep, lost_ranges, moves_to_lost,
 };
-use sagedb_protocol::versions::NEWEST;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::replace::{KeyRanges, NewShard, ReplaceBody, ReplacePlan, ReplaceRequest};
@@ -86,7 +85,7 @@ async fn plan(
         lost: groups.lost.iter().copied().collect(),
         share: share(&lost),
         in_doubt: prepared.filter(|txn| groups.lost.contains(&txn.decides)).collect(),
-        finalizes: groups.remaining.iter().any(|group| group.level() < NEWEST),
+        finalizes: false,
         // The tokens of virtual nodes follow from the name of their group.
         rebalances: is_renamed && partitioner.vnodes().is_some(),
         keys: KeyRanges { partitioner, ranges },
