@@ -64,6 +64,14 @@ impl Hosted {
         }
     }
 
+    /// Waits until the state of the replica, if it is open, is on its disk.
+    pub(super) async fn until_durable(&self) {
+        let replica = self.replica.lock().clone();
+        if let Ok(replica) = replica {
+            replica.until_durable().await;
+        }
+    }
+
     /// Stops the tasks around the replica, and returns it if it is open. The coordinator keeps
     /// it for the last requests, because the port soon accepts no more connections.
     pub(super) fn release(self) -> Option<Replica> {

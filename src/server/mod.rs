@@ -480,6 +480,10 @@ pub(crate) async fn run(
     runtime::spawn(exit_on_ctrl_c()?);
     tracing::info!("stopping after the requests in flight; Ctrl-C exits at once");
 
+    // If files were deleted, memory may have the last copy. Until that is saved, backups must work.
+    let replicas = servers.iter().flat_map(|server| &server.replicas);
+    join_all(replicas.map(Hosted::until_durable)).await;
+
     // No server stops before all have delivered their results, which needs a quorum.
     let retired = join_all(servers.iter_mut().map(|server| server.retire(hand_over))).await;
     let servers = servers.into_iter().zip(retired);

@@ -3,7 +3,7 @@
 //! ```text
 //! data directory   LOCK, QUARANTINED               one process at a time       datadir
 //!                  REJOINED, TIME, meta/           rejoins, clocks, identity   datadir
-//!                  wal/<segment>.log               entries, votes, marks       wal
+//!                  wal/<segment>.seg               entries, votes, marks       wal
 //!                  snapshot/<index>-<term>.snap    the state as of one entry   snapshot
 //! file access      all of it except LOCK and meta/                             disk
 //! memory           the result of all entries       state, apply, dedup, digest

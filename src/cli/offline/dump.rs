@@ -25,7 +25,7 @@ use crate::store::wal::{SegmentPiece, SegmentPieces, WalRecord};
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: the log and the state of a stopped replica
-  sage dump wal data/wal/00000000000000000001.log
+  sage dump wal data/wal/00000000000000000001.seg
   sage dump snapshot data/snapshot/*.snap -o json | jq .key")]
 pub(crate) struct DumpArgs {
     /// The kind of file
@@ -38,7 +38,7 @@ pub(crate) struct DumpArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum What {
-    /// A segment of the log, `wal/*.log`
+    /// A segment of the log, `wal/*.seg`
     Wal,
     /// A snapshot, `snapshot/*.snap`
     Snapshot,

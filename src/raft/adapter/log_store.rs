@@ -22,6 +22,7 @@ use sagedb_types::ids::{Index, Vote};
 use crate::raft::adapter::convert;
 use crate::raft::adapter::type_config::{EntryOf, LogIdOf, TypeConfig, VoteOf};
 use crate::raft::shared::lease::LeaderLease;
+use crate::store::threads::on_thread;
 use crate::store::wal::Wal;
 
 /// Watches the index of the entry that was appended last. The entry may have been truncated since.
@@ -62,7 +63,19 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<EntryOf>> {
-        self.read(start..end, knobs::APPEND_BYTES_MAX.get()).await
+        let error = match self.read(start..end, knobs::APPEND_BYTES_MAX.get()).await {
+            Ok(entries) => return Ok(entries),
+            Err(error) => error,
+        };
+
+        // An error would end the replica, whose memory may have the last copy of these entries.
+        // Without entries, the follower's stream ends, and a snapshot soon replaces them.
+        let wal = self.wal.clone();
+        if !on_thread(move || wal.files().has_overwritten_entries()).await?? {
+            return Err(error);
+        }
+        self.wal.files().mark_unreadable(start);
+        Ok(Vec::new())
     }
 
     /// Reads the entries to apply in chunks, so that memory never holds a whole log.

@@ -49,6 +49,9 @@ const KEYS_PER_LOCK: usize = 128;
 /// The retry interval for a snapshot that did not fit on the disk, if no space is freed.
 const FULL_DISK_PAUSE_SECS: u64 = 60;
 
+/// The retry interval for a snapshot whose file or directory was deleted.
+const LOST_FILE_PAUSE: Duration = Duration::from_secs(1);
+
 /// How long a snapshot waits until the readers of the old state have ended. After that, it is
 /// loaded beside that state.
 const OLD_READERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -315,9 +318,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf>> {
-        let snapshots = self.snapshots.clone();
-        let newest = on_disk(move || snapshots.open_newest()).await?;
-        let Some((snapshot, file)) = newest else { return Ok(None) };
+        let Some((snapshot, file)) = self.snapshots.open_newest() else { return Ok(None) };
 
         let meta = convert::snapshot_meta(snapshot.last.as_ref(), &snapshot.membership)?;
         Ok(Some(RaftSnapshot { meta, snapshot: SnapshotData::Local(snapshot, file) }))
@@ -366,6 +367,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 Err(SnapshotError::Io(error)) if disk::is_full(&error) => {
                     tracing::warn!(%error, "the disk has no space for a snapshot");
                     wait_for_space(&self.snapshots, &self.state, state_bytes).await;
+                }
+                // `raft::tasks::lost_files` makes the directory usable again.
+                Err(SnapshotError::Io(error)) if disk::is_lost(&error) => {
+                    tracing::debug!(%error, "a snapshot has lost its file");
+                    sleep(LOST_FILE_PAUSE).await;
                 }
                 written => break written.map_err(io::Error::other)?,
             }

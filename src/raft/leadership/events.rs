@@ -104,6 +104,7 @@ pub(crate) enum Reason {
     Zone,
     SlowDisk,
     FullDisk,
+    LostFiles,
     Requested,
     Stopping,
 }
@@ -115,6 +116,7 @@ impl fmt::Display for Reason {
             Self::Zone => "it is outside the leader zones",
             Self::SlowDisk => "its disk is slow",
             Self::FullDisk => "its disk is full",
+            Self::LostFiles => "it has lost files",
             Self::Requested => "an operator has asked for it",
             Self::Stopping => "its process is stopping",
         })

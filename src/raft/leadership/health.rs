@@ -144,7 +144,7 @@ impl MemberHealth {
 
     /// Whether the member would make a poor leader.
     pub(super) fn is_impaired(&self) -> bool {
-        self.has_slow_disk() || self.pong.disk_full || self.pong.stopping
+        self.has_slow_disk() || self.pong.disk_full || self.pong.lost_files || self.pong.stopping
     }
 }
 
@@ -201,6 +201,12 @@ impl Health {
     /// Whether each majority has a disk that hangs.
     pub(crate) fn is_blocked_by_disks(&self) -> bool {
         !self.majority(|voter| !voter.has_hung_disk())
+    }
+
+    /// Whether a commit would need a voter that has lost files.
+    pub(crate) fn depends_on_lost_files(&self) -> bool {
+        self.all().any(|voter| voter.pong.lost_files)
+            && !self.majority(|voter| voter.responds() && !voter.pong.lost_files)
     }
 
     /// The least time that suffices for a majority, if a majority responds.

@@ -3,6 +3,7 @@
 //! | the leader | yields if | by |
 //! |---|---|---|
 //! | is stopping, or is asked to | another voter responds | a handover |
+//! | has lost files | a majority has theirs | a handover |
 //! | has a full disk | a majority has space | a handover |
 //! | has a slow disk | a majority is clearly faster | a handover |
 //! | is [misplaced](super::placement) | a fit voter is better placed | a handover |
@@ -95,6 +96,9 @@ impl Leader {
         let (successor, reason) = match event {
             Event::HandOver { to, reason } => (requested_successor(health, to, reason)?, reason),
             _ if is_paused => return None,
+            _ if health.me.pong.lost_files => {
+                (successor_for_lost_files(health)?, Reason::LostFiles)
+            }
             _ if health.me.pong.disk_full => (successor_for_full_disk(health)?, Reason::FullDisk),
             _ => (for_slow_disk?, Reason::SlowDisk),
         };
@@ -185,6 +189,13 @@ fn requested_successor(
     successor::pick(&health.me, health.staying().filter(is_eligible))
 }
 
+fn successor_for_lost_files(health: &Health) -> Option<&MemberHealth> {
+    if health.depends_on_lost_files() {
+        return None;
+    }
+    successor::pick(&health.me, health.staying().filter(|voter| is_ready(voter)))
+}
+
 fn successor_for_full_disk(health: &Health) -> Option<&MemberHealth> {
     if !health.majority(has_space) {
         return None;
@@ -198,6 +209,7 @@ fn has_space(voter: &MemberHealth) -> bool {
 
 /// Whether a voter could take over now, and then take writes.
 fn is_ready(voter: &MemberHealth) -> bool {
-    let can_write = !voter.pong.disk_full && !voter.has_hung_disk() && !voter.pong.stalled;
+    let has_disk = !voter.pong.disk_full && !voter.pong.lost_files && !voter.has_hung_disk();
+    let can_write = has_disk && !voter.pong.stalled;
     can_write && voter.contact == Contact::Follows && voter.is_up_to_date()
 }

@@ -19,7 +19,7 @@ pub(super) fn pick<'a>(
     available.max_by_key(|voter| {
         let pong = &voter.pong;
         let can_win = (voter.contact, !voter.has_hung_disk());
-        let can_serve = (!pong.disk_full, !pong.stalled, voter.is_up_to_date());
+        let can_serve = (!pong.lost_files, !pong.disk_full, !pong.stalled, voter.is_up_to_date());
         let is_fast = (!voter.has_slow_disk(), pong.indexes.rank());
         let will_stay = (pong.fit, is_preferred(voter, leader));
         let cost = (voter.lag.unwrap_or(u64::MAX), pong.node_leads, voter.distance);

@@ -1,5 +1,5 @@
 //! Opens a replica: reads its data directory, replays the committed log, starts Raft and the
-//! background tasks.
+//! background tasks. Also stops them.
 //!
 //! The order matters. Once Raft runs, the replica can take part in its group. So the state is
 //! rebuilt and the replica's URL is checked first: a copy of another replica's data must never
@@ -16,7 +16,7 @@ pub(crate) mod replay;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use sagedb_base::limits::BACKUPS_IN_FLIGHT_MAX;
+use sagedb_base::limits::{BACKUPS_IN_FLIGHT_MAX, DRAIN_TIMEOUT};
 use sagedb_base::runtime::on_raft_threads;
 use sagedb_types::ring::topology::Member;
 use tokio::runtime::Handle;
@@ -60,7 +60,7 @@ use crate::raft::tasks::redelivery;
 use crate::raft::tasks::scrub::{self, Scrub};
 use crate::raft::tasks::{
     archiving, clocks, compaction, comparison, defragmentation, disk_space, eviction, expiry,
-    leadership, shedding,
+    leadership, lost_files, shedding,
 };
 use crate::store::datadir::marker;
 use crate::store::snapshot::Snapshots;
@@ -186,6 +186,26 @@ impl Replica {
         Ok(replica)
     }
 
+    /// Waits until this replica's state is on its disk, even if its files were deleted.
+    pub(crate) async fn until_durable(&self) {
+        lost_files::until_durable(self).await;
+    }
+
+    /// Stops the replica. When this returns, its state is on disk and the data directory is free.
+    pub(crate) async fn shutdown(&self) {
+        self.stopping.cancel();
+        self.tasks.close();
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
+            tracing::warn!("tasks of the replica did not end in time");
+        }
+
+        if let Err(error) = self.group.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not shut down cleanly");
+        }
+        self.until_durable().await;
+        self.storage.close().await;
+    }
+
     /// Starts the tasks that pass requests to Raft, and the background tasks.
     fn start(
         &self,
@@ -211,12 +231,10 @@ impl Replica {
 
     /// Starts the background tasks. Those that propose entries need the whole replica.
     fn start_tasks(&self) {
-        let ReplicaInner { options, stopping, .. } = &*self.0;
+        let options = &self.options;
         let group = || Arc::clone(&self.group);
         let storage = || Arc::clone(&self.storage);
-        let state = || self.state.clone();
         let comparison = Arc::clone(&self.comparison);
-        let counters = Arc::clone(&self.counters);
 
         if let Some(archive) = options.archive.clone() {
             self.spawn(archiving::checks::run(self.clone(), archive.clone()));
@@ -233,6 +251,7 @@ impl Replica {
         self.spawn(disk_space::probe_syncs(storage()));
         self.spawn(eviction::run(self.clone()));
         self.spawn(expiry::run(self.clone()));
+        self.spawn(lost_files::run(self.clone()));
         self.spawn(self.clone().report_settings());
         self.spawn(self.clone().monitor_mailboxes());
         self.spawn(self.clone().purge_long_results());
@@ -242,13 +261,7 @@ impl Replica {
         self.spawn(formation::found(self.clone()));
         self.spawn(formation::stay_voter(self.clone()));
         self.spawn(joining::complete_changes(group()));
-
-        let raft = self.group.raft.clone();
-        let stopping = stopping.clone();
-        let memory_budget = Arc::clone(&self.memory_budget);
-        let scrub =
-            Scrub { storage: storage(), state: state(), memory_budget, raft, counters, stopping };
-        self.spawn(scrub::run(scrub, options.scrub_interval));
+        self.spawn(scrub::run(Scrub::of(self), options.scrub_interval));
     }
 }
 

@@ -64,6 +64,7 @@ impl Replica {
             pending_write_ms: self.own_pending_write_ms(),
             sync_ms: Some(wal.sync_time().as_millis().try_into().unwrap_or(u32::MAX)),
             disk_full: self.storage.reserve.is_full(),
+            lost_files: self.storage.lost_files.report().is_some(),
             stopping: leadership.is_retiring(),
             penalty: stance.has_penalty,
             fit,

@@ -31,7 +31,6 @@ use std::time::Instant;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use sagedb_base::limits::DRAIN_TIMEOUT;
 use sagedb_base::runtime::when_woken;
 use sagedb_protocol::peer::IndexHealth;
 use sagedb_protocol::search::{GroupSearch, SearchReply};
@@ -181,21 +180,6 @@ impl Replica {
             Err(fatal) => fatal.to_string(),
             Ok(()) => otherwise.into(),
         }
-    }
-
-    /// Stops the replica. When this returns, everything written is on disk and the data directory
-    /// is free.
-    pub(crate) async fn shutdown(&self) {
-        self.stopping.cancel();
-        self.tasks.close();
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
-            tracing::warn!("tasks of the replica did not end in time");
-        }
-
-        if let Err(error) = self.group.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not shut down cleanly");
-        }
-        self.storage.close().await;
     }
 
     /// Runs `task` until the replica stops.

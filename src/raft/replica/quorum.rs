@@ -49,8 +49,12 @@ impl Replica {
         ))
     }
 
-    /// The error for clients' writes, if the group has fewer voters than `--quorum`.
+    /// The error for clients' writes, if the group has lost files, or has fewer voters than
+    /// `--quorum`.
     pub(super) fn write_refusal(&self) -> Option<Error> {
+        if let Some(refusal) = self.storage.lost_files.write_refusal() {
+            return Some(refusal);
+        }
         let reason = self.voter_shortage()?;
 
         // A new or deposed leader may not know that it is refusing the retry of an executed write.

@@ -150,9 +150,13 @@ impl Replica {
         self.catching_up().or_else(|| self.hangs())
     }
 
-    /// Why the group can't count on this replica although it had caught up: its disk hangs, or it
-    /// no longer follows the leader. If the group has no leader, that is not the replica's fault.
+    /// Why the group can't count on this replica although it had caught up: it has lost files, its
+    /// disk hangs, or it no longer follows the leader. If the group has no leader, that is not the
+    /// replica's fault.
     fn hangs(&self) -> Option<String> {
+        if self.storage.lost_files.report().is_some() {
+            return Some("its files were deleted or replaced".into());
+        }
         if let Some(waits) = self.storage.wal.hangs_for()
             && waits >= HANGS_AFTER
         {
@@ -287,6 +291,7 @@ impl Replica {
             overridden_flags: self.settings().overridden_flags(),
             refuses_move: self.memory_budget.refuses_move(),
             disk_full: self.storage.reserve.is_full(),
+            lost_files: self.storage.lost_files.report(),
             disk: Some(self.disk_status()),
             certificate,
             access: self.access_status(),

@@ -227,6 +227,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         let last = request.entries.last().map(|entry| entry.log_id);
         if let Some(last) = last {
             self.commits.sent(last.index);
+        } else if self.extras.wal.files().is_unreadable(prev.map_or(0, |prev| prev.index + 1)) {
+            // An open stream would keep openraft from purging those entries.
+            return Err(io::Error::other("the next entries can't be read"));
         }
 
         let (append, stamp) = self.extras.message(request)?;

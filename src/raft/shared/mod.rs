@@ -10,6 +10,7 @@ pub(crate) mod fragmentation;
 pub(crate) mod group_time;
 pub(crate) mod lease;
 pub(crate) mod long_results;
+pub(crate) mod lost_files;
 pub(crate) mod mailboxes;
 pub(crate) mod memory_budget;
 pub(crate) mod shared_state;

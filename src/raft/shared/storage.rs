@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use sagedb_types::ids::Index;
 
 use crate::raft::shared::disk_reserve::DiskReserve;
+use crate::raft::shared::lost_files::LostFiles;
 use crate::store::datadir::DataDir;
 use crate::store::snapshot::Snapshots;
 use crate::store::threads::on_thread;
@@ -20,6 +21,7 @@ pub(crate) struct ReplicaStorage {
     /// The last entry in the log when the replica was opened.
     pub(crate) recovered: Option<Index>,
     pub(crate) reserve: DiskReserve,
+    pub(crate) lost_files: LostFiles,
 }
 
 impl ReplicaStorage {
@@ -33,7 +35,7 @@ impl ReplicaStorage {
         let recovered = wal.last().map(|id| id.index);
         let directory = Mutex::new(directory);
         let reserve = DiskReserve::new(min_free);
-        Self { directory, wal, snapshots, recovered, reserve }
+        Self { directory, wal, snapshots, recovered, reserve, lost_files: LostFiles::default() }
     }
 
     /// The path of the data directory, unless this is a simulation.

@@ -1,5 +1,5 @@
-//! Checks regularly how much space is free on the replica's disk, whether its data directory is
-//! still there, and whether a slow disk has recovered.
+//! Checks regularly how much space is free on the replica's disk, and whether a slow disk has
+//! recovered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,23 +33,17 @@ pub(crate) async fn probe_syncs(storage: Arc<ReplicaStorage>) {
 /// Updates the disk reserve for as long as the replica runs.
 pub(crate) async fn run(storage: Arc<ReplicaStorage>) {
     loop {
-        // A simulation has no directory.
-        let locked = storage.directory.lock().as_ref().map(|directory| directory.disk.clone());
         let snapshots = storage.snapshots.clone();
         let measure = move || {
             // The snapshot in progress may grow or be removed meanwhile.
             let written = snapshots.temp_bytes();
             let free = snapshots.free_bytes();
             let written = written.max(snapshots.temp_bytes());
-            (locked.map(|disk| disk.check()).transpose(), free, written)
+            (free, written)
         };
 
         // An error means that the runtime is shutting down.
-        let Ok((directory_check, free, written)) = on_thread(measure).await else { return };
-        if let Err(error) = directory_check {
-            return storage.wal.fail(&error);
-        }
-
+        let Ok((free, written)) = on_thread(measure).await else { return };
         match free {
             Ok(free) => storage.reserve.update(free, storage.snapshot_bytes(), written),
             Err(error) => tracing::debug!(%error, "can't determine the free disk space"),

@@ -9,6 +9,7 @@ pub(crate) mod disk_space;
 pub(crate) mod eviction;
 pub(crate) mod expiry;
 pub(crate) mod leadership;
+pub(crate) mod lost_files;
 pub(crate) mod redelivery;
 pub(crate) mod scrub;
 pub(crate) mod shedding;

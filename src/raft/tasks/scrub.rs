@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::adapter::state_machine::{Raft, SnapshotBuilder};
+use crate::raft::replica::Replica;
 use crate::raft::replica::metrics::{CorruptFile, ReplicaCounters};
 use crate::raft::shared::memory_budget::MemoryBudget;
 use crate::raft::shared::shared_state::SharedState;
@@ -39,7 +40,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a pass has ended early.
-enum ScrubAbort {
+pub(super) enum ScrubAbort {
     /// Raft or the process is stopping.
     Stopping,
     /// The next pass will try again.
@@ -48,12 +49,61 @@ enum ScrubAbort {
 
 /// The files to check, and what repairs them.
 pub(crate) struct Scrub {
-    pub(crate) storage: Arc<ReplicaStorage>,
-    pub(crate) state: SharedState,
-    pub(crate) memory_budget: Arc<MemoryBudget>,
-    pub(crate) raft: Raft,
-    pub(crate) counters: Arc<ReplicaCounters>,
-    pub(crate) stopping: CancellationToken,
+    storage: Arc<ReplicaStorage>,
+    state: SharedState,
+    memory_budget: Arc<MemoryBudget>,
+    raft: Raft,
+    counters: Arc<ReplicaCounters>,
+    stopping: CancellationToken,
+}
+
+impl Scrub {
+    pub(crate) fn of(replica: &Replica) -> Self {
+        Self {
+            storage: Arc::clone(&replica.storage),
+            state: replica.state.clone(),
+            memory_budget: Arc::clone(&replica.memory_budget),
+            raft: replica.group.raft.clone(),
+            counters: Arc::clone(&replica.counters),
+            stopping: replica.stopping.clone(),
+        }
+    }
+
+    /// Writes snapshots without openraft, and may use all free space for them.
+    pub(super) fn snapshot_builder(&self) -> SnapshotBuilder {
+        SnapshotBuilder {
+            state: self.state.clone(),
+            snapshots: self.storage.snapshots.clone(),
+            memory_budget: Arc::clone(&self.memory_budget),
+            margin: 0,
+        }
+    }
+
+    /// Purges the log up to and including the entry `last`.
+    pub(super) async fn purge_through(&self, last: Index) -> Result<(), ScrubAbort> {
+        // openraft purges only what its own snapshot covers. So ask for a snapshot, and then purge.
+        let started = Instant::now();
+        let mut asked: Option<Index> = None;
+        while started.elapsed() < TIMEOUT {
+            let applied = self.state.applied_index();
+            let snapshot = self.raft.data_metrics().borrow_watched().snapshot;
+            if self.storage.wal.purged().map(|id| id.index) >= Some(last) {
+                return Ok(());
+            }
+
+            if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
+                // Keep the later entries, which the archive or a follower may still lack.
+                let purged = compaction::purge(&self.raft, 0, Some(last + 1)).await;
+                purged.map_err(|()| ScrubAbort::Stopping)?;
+            } else if applied >= Some(last) && asked != applied {
+                asked = applied;
+                self.raft.trigger().snapshot().await.map_err(|_| ScrubAbort::Stopping)?;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+
+        Err(ScrubAbort::Failed(format!("nothing after entry {last} was applied yet")))
+    }
 }
 
 /// Reads all files once in `interval`, for as long as the replica runs. Zero means never.
@@ -129,41 +179,16 @@ async fn replace_segment(scrub: &Scrub, segment: &Scrubbed, why: &str) -> Result
     // in memory may be the last copy.
     write_state(scrub).await?;
 
-    // openraft purges only what its own snapshot covers. So ask for a snapshot, and then purge.
-    let started = Instant::now();
-    let mut asked: Option<Index> = None;
-    while started.elapsed() < TIMEOUT {
-        let applied = scrub.state.applied_index();
-        let snapshot = scrub.raft.data_metrics().borrow_watched().snapshot;
-        if scrub.storage.wal.purged().map(|id| id.index) >= Some(last) {
-            tracing::warn!(segment = number, "the corrupt segment is replaced");
-            scrub.counters.corruption_repaired(CorruptFile::Log);
-            return Ok(());
-        }
-
-        if snapshot.is_some_and(|snapshot| snapshot.index >= last) {
-            // Keep the later entries, which the archive or a follower may still lack.
-            let purged = compaction::purge(&scrub.raft, 0, Some(last + 1)).await;
-            purged.map_err(|()| ScrubAbort::Stopping)?;
-        } else if applied >= Some(last) && asked != applied {
-            asked = applied;
-            scrub.raft.trigger().snapshot().await.map_err(|_| ScrubAbort::Stopping)?;
-        }
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-
-    Err(ScrubAbort::Failed(format!("nothing after entry {last} was applied yet")))
+    scrub.purge_through(last).await?;
+    tracing::warn!(segment = number, "the corrupt segment is replaced");
+    scrub.counters.corruption_repaired(CorruptFile::Log);
+    Ok(())
 }
 
 /// Writes the state as the newest snapshot.
 async fn write_state(scrub: &Scrub) -> Result<SnapshotFile, ScrubAbort> {
-    let builder = SnapshotBuilder {
-        state: scrub.state.clone(),
-        snapshots: scrub.storage.snapshots.clone(),
-        memory_budget: Arc::clone(&scrub.memory_budget),
-        margin: 0,
-    };
-    builder.write().await.map_err(|error| ScrubAbort::Failed(error.to_string()))
+    let written = scrub.snapshot_builder().write().await;
+    written.map_err(|error| ScrubAbort::Failed(error.to_string()))
 }
 
 /// Replaces a corrupt snapshot.

@@ -360,7 +360,7 @@ impl StoreRun {
             let elsewhere = Snapshots::open(Arc::new(Simulated::new()), Path::new(SNAPSHOTS));
             let elsewhere = elsewhere.expect("a good disk");
             let sent = elsewhere.write(&self.state).expect("a good disk");
-            let (_, file) = elsewhere.open_newest().expect("a good disk").expect("a snapshot");
+            let (_, file) = elsewhere.open_newest().expect("a snapshot");
             let mut bytes = vec![0; usize::try_from(sent.bytes).expect("a small file")];
             file.read_exact_at(&mut bytes, 0).expect("a good disk");
             let mut incoming = snapshots.receive(sent.bytes).expect("a good disk");

@@ -1,50 +1,58 @@
 //! The disk of an open data directory. It refuses I/O once the directory has been replaced.
 //!
 //! Each new file is found by its path, but the lock is in the directory that had this path at
-//! startup. If an operator relinks, renames or deletes directories while the server runs, old and
-//! new files would end up in different directories, leaving both corrupt. `PostgreSQL` also shuts
-//! down in this case.
+//! startup. If an operator relinks, renames or deletes directories while the server runs, new files
+//! would end up among those of another directory, and corrupt its data.
 
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::store::datadir::LOCK_FILE;
-use crate::store::disk::{Disk, OpenFile, OpenMode, Real};
+use crate::store::disk::{Disk, FileId, OpenFile, OpenMode, Real};
 
-/// The disk, usable as long as the lock file is still at its path.
+/// The disk, usable as long as the lock file is still at its path. Clones share the lock.
 #[derive(Clone, Debug)]
 pub(crate) struct LockedDisk {
     data: PathBuf,
-    /// The device and the inode of the lock.
-    lock: (u64, u64),
+    lock: Arc<Mutex<FileId>>,
 }
 
 impl LockedDisk {
-    pub(super) fn new(data: &Path, lock: &File) -> io::Result<Self> {
-        let lock = lock.metadata()?;
-        Ok(Self { data: data.to_owned(), lock: (lock.dev(), lock.ino()) })
+    pub(super) fn new(data: &Path, lock: FileId) -> Self {
+        Self { data: data.to_owned(), lock: Arc::new(Mutex::new(lock)) }
+    }
+
+    /// Continues with a new lock file.
+    pub(super) fn set_lock(&self, lock: FileId) {
+        *self.lock.lock() = lock;
     }
 
     /// Returns the disk if the directory still has the lock.
     pub(crate) fn check(&self) -> io::Result<Real> {
-        let found = fs::metadata(self.data.join(LOCK_FILE));
-        if found.is_ok_and(|found| (found.dev(), found.ino()) == self.lock) {
+        let found = Real.id_at(&self.data.join(LOCK_FILE));
+        if found.is_ok_and(|found| found == *self.lock.lock()) {
             return Ok(Real);
         }
 
-        Err(io::Error::other(format!(
+        let what = format!(
             "{} is no longer the directory that this process has locked: it was moved, replaced or \
-             deleted; stop a server before you do that, and start it again with the data that it had",
+             deleted",
             self.data.display()
-        )))
+        );
+        Err(io::Error::new(ErrorKind::StaleNetworkFileHandle, what))
     }
 }
 
 impl Disk for LockedDisk {
     fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile> {
         self.check()?.open(path, how)
+    }
+
+    fn id_at(&self, path: &Path) -> io::Result<FileId> {
+        self.check()?.id_at(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -74,6 +82,7 @@ impl Disk for LockedDisk {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use crate::store::datadir::DataDir;
@@ -101,14 +110,33 @@ mod tests {
                 fs::write(root.join(name).join(LOCK_FILE), "").unwrap();
             }
             symlink("disk", root.join("data")).unwrap();
-            let data = DataDir::open(&root.join("data")).unwrap();
+            let mut data = DataDir::open(&root.join("data")).unwrap();
             data.disk.open(&path, OpenMode::New).unwrap();
 
             change(root);
+            data.lock_again().unwrap_err();
             let refused = data.disk.open(&path, OpenMode::Keep).unwrap_err();
             assert!(refused.to_string().contains("no longer the directory"), "{refused}");
             assert!(data.disk.remove(&path).is_err());
             assert!(!path.exists());
         }
+    }
+
+    #[test]
+    fn a_directory_is_locked_again_if_its_path_has_no_other_data() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("node/data");
+        let mut data = DataDir::open(&path).unwrap();
+        let disk = data.disk.clone();
+
+        fs::write(path.join("own"), "").unwrap();
+        fs::remove_file(path.join(LOCK_FILE)).unwrap();
+        data.lock_again().unwrap();
+        disk.check().unwrap();
+
+        fs::remove_dir_all(root.path().join("node")).unwrap();
+        data.lock_again().unwrap();
+        disk.check().unwrap();
+        assert!(DataDir::open(&path).is_err());
     }
 }

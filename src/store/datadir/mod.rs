@@ -21,7 +21,7 @@ use sagedb_base::limits::{DATA_CORRUPT_MAX, META_CORRUPT_MAX};
 use sagedb_types::clock::TimestampMs;
 
 use crate::store::datadir::held::LockedDisk;
-use crate::store::disk::{self, Disk as _, Real, at};
+use crate::store::disk::{self, Disk as _, FileId, Real, at};
 use crate::store::small_file;
 
 /// The longest reason for a quarantine that is read from disk, in bytes.
@@ -39,6 +39,12 @@ pub(crate) enum DataDirError {
         "data directory {0} is in use by another process; stop that process or choose another directory"
     )]
     InUse(PathBuf),
+    /// Its path leads to other data, or to another file system, while it is open.
+    #[error(
+        "{0} now leads to other files or to another disk, which this process leaves alone; put \
+         the directory back, or make that path an empty directory on the same disk"
+    )]
+    Displaced(PathBuf),
     /// It can't be created or written.
     #[error("{0}; this user must be able to write the data directory and the files in it")]
     Io(#[from] io::Error),
@@ -53,7 +59,9 @@ pub(crate) struct DataDir {
     pub(crate) path: PathBuf,
     /// The disk for the files in it.
     pub(crate) disk: LockedDisk,
-    _lock: File,
+    lock: File,
+    /// Kept open, so that no other directory gets its id.
+    dir: File,
 }
 
 impl DataDir {
@@ -94,8 +102,36 @@ impl DataDir {
         at(&file, writeln!(lock, "{}", std::process::id()))?;
         Real.sync_dir(path)?;
 
-        let disk = at(&file, LockedDisk::new(path, &lock))?;
-        Ok(Self { path: path.to_path_buf(), disk, _lock: lock })
+        let disk = LockedDisk::new(path, at(&file, lock.metadata())?.into());
+        let dir = at(path, File::open(path))?;
+        Ok(Self { path: path.to_path_buf(), disk, lock, dir })
+    }
+
+    /// Makes [`DataDir::disk`] usable again after the lock file or the whole directory was deleted.
+    ///
+    /// The path must lead to the same directory, or else to no data on the same file system. For
+    /// example, files that were written below the mount point of a missing disk would be hidden
+    /// when the disk returns.
+    pub(crate) fn lock_again(&mut self) -> Result<(), DataDirError> {
+        if self.disk.check().is_ok() {
+            return Ok(());
+        }
+
+        let own = FileId::from(at(&self.path, self.dir.metadata())?);
+        let mut ancestors = self.path.ancestors().chain([Path::new(".")]);
+        let nearest = ancestors.find_map(|dir| Real.id_at(dir).ok());
+        let is_same = Real.id_at(&self.path).is_ok_and(|found| found == own);
+        let is_vacant = Real.list(&self.path)?.is_empty()
+            && nearest.is_some_and(|nearest| nearest.device == own.device);
+        if !is_same && !is_vacant {
+            return Err(DataDirError::Displaced(self.path.clone()));
+        }
+
+        let Self { lock, dir, .. } = Self::open(&self.path)?;
+        self.lock = lock;
+        self.dir = dir;
+        self.disk.set_lock(at(&self.path, self.lock.metadata())?.into());
+        Ok(())
     }
 }
 

@@ -41,10 +41,36 @@ pub enum OpenMode {
     New,
 }
 
+/// Identifies a file, whatever its name is. No other file gets this id while the file is open.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FileId {
+    /// The file system.
+    pub device: u64,
+    /// The number of the file in it.
+    pub inode: u64,
+}
+
+/// How an open file has stopped being the one at its path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum FileLoss {
+    /// No file has its name.
+    #[error("was deleted or moved")]
+    Deleted,
+    /// Another file has its name.
+    #[error("was replaced")]
+    Replaced,
+    /// Another process has changed it, so its content can't be read any more.
+    #[error("was truncated or overwritten")]
+    Overwritten,
+}
+
 /// A file system.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens a file.
     fn open(&self, path: &Path, how: OpenMode) -> io::Result<OpenFile>;
+
+    /// The id of the file at `path`.
+    fn id_at(&self, path: &Path) -> io::Result<FileId>;
 
     /// Lists a directory, in any order. A missing directory is empty.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
@@ -68,6 +94,9 @@ pub trait Disk: fmt::Debug + Send + Sync {
 
 /// An open file. It can be read even after it is unlinked.
 pub trait DiskFile: fmt::Debug + Send + Sync {
+    /// Its id.
+    fn id(&self) -> io::Result<FileId>;
+
     /// The length, in bytes.
     fn size(&self) -> io::Result<u64>;
 
@@ -104,6 +133,31 @@ pub fn at<T>(path: &Path, result: io::Result<T>) -> io::Result<T> {
 /// Whether a file could not be written because there is no space for it.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Whether an operation has failed because another process has removed or replaced a file or its
+/// directory. The data in memory is intact then, so that must not end a replica.
+pub fn is_lost(error: &io::Error) -> bool {
+    use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
+    matches!(error.kind(), NotFound | NotADirectory | StaleNetworkFileHandle)
+}
+
+/// Checks that `file` is still the one at `path`, and has at least `bytes`.
+pub fn find_loss(
+    disk: &dyn Disk,
+    path: &Path,
+    file: &dyn DiskFile,
+    bytes: u64,
+) -> io::Result<Option<FileLoss>> {
+    if file.size()? < bytes {
+        return Ok(Some(FileLoss::Overwritten));
+    }
+    match disk.id_at(path) {
+        Ok(found) if found == file.id()? => Ok(None),
+        Ok(_) => Ok(Some(FileLoss::Replaced)),
+        Err(error) if is_lost(&error) => Ok(Some(FileLoss::Deleted)),
+        Err(error) => Err(error),
+    }
 }
 
 /// Renames `from` to `to`, durably, and replaces a file with that name.

@@ -1,14 +1,14 @@
 //! The files of the operating system.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sagedb_platform as platform;
 
-use crate::store::disk::{Disk, DiskFile, OpenFile, OpenMode, at};
+use crate::store::disk::{Disk, DiskFile, FileId, OpenFile, OpenMode, at};
 
 /// The disk of this machine.
 #[derive(Clone, Copy, Debug)]
@@ -19,6 +19,12 @@ pub struct Real;
 struct RealFile {
     path: PathBuf,
     file: File,
+}
+
+impl From<Metadata> for FileId {
+    fn from(metadata: Metadata) -> Self {
+        Self { device: metadata.dev(), inode: metadata.ino() }
+    }
 }
 
 impl Disk for Real {
@@ -34,6 +40,10 @@ impl Disk for Real {
 
         let file = at(path, options.open(path))?;
         Ok(Arc::new(RealFile { path: path.to_owned(), file }))
+    }
+
+    fn id_at(&self, path: &Path) -> io::Result<FileId> {
+        at(path, fs::metadata(path)).map(FileId::from)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -70,6 +80,10 @@ impl Disk for Real {
 }
 
 impl DiskFile for RealFile {
+    fn id(&self) -> io::Result<FileId> {
+        at(&self.path, self.file.metadata()).map(FileId::from)
+    }
+
     fn size(&self) -> io::Result<u64> {
         Ok(at(&self.path, self.file.metadata())?.len())
     }

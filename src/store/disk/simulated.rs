@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::store::disk::media::{DiskStep, FileChange, Inode, Media, MediaFile, Names, Rename};
-use crate::store::disk::{Disk, DiskFile, OpenFile, OpenMode, parent};
+use crate::store::disk::{Disk, DiskFile, FileId, OpenFile, OpenMode, parent};
 
 /// What goes wrong with a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -189,6 +189,10 @@ impl Disk for Simulated {
         Ok(Arc::new(SimulatedFile { disk: self.clone(), file, writable: how != OpenMode::Read }))
     }
 
+    fn id_at(&self, path: &Path) -> io::Result<FileId> {
+        Ok(FileId { device: 0, inode: self.lock().file(path)? as u64 })
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let state = self.lock();
         let here = state.names.keys().filter(|path| parent(path) == dir);
@@ -241,6 +245,10 @@ struct SimulatedFile {
 }
 
 impl DiskFile for SimulatedFile {
+    fn id(&self) -> io::Result<FileId> {
+        Ok(FileId { device: 0, inode: self.file as u64 })
+    }
+
     fn size(&self) -> io::Result<u64> {
         Ok(self.disk.lock().files[self.file].len() as u64)
     }

@@ -53,7 +53,7 @@ impl Snapshots {
     /// byte. Calls `pace` with the size of each read before it happens; an error ends the scrub.
     /// Blocks.
     pub fn scrub(&self, pace: impl FnMut(u64) -> io::Result<()>) -> Result<(), SnapshotError> {
-        let Some((newest, file)) = self.open_newest()? else { return Ok(()) };
+        let Some((newest, file)) = self.open_newest() else { return Ok(()) };
         file.forget_cached()?;
 
         let file = Paced { file: FileStream::new(file), pace };

@@ -33,7 +33,7 @@ use sagedb_types::host;
 use sagedb_types::ids::{Index, LogId, Term};
 
 use crate::metrics::{Histogram, durations};
-use crate::store::disk::{self, Disk, FileStream, OpenFile, OpenMode};
+use crate::store::disk::{self, Disk, FileLoss, FileStream, OpenFile, OpenMode};
 use crate::store::load_meter::{LoadMeter, MeteredFile};
 use crate::store::snapshot::format::ReadError;
 use crate::store::snapshot::temp_file::TempFile;
@@ -125,7 +125,8 @@ struct SnapshotDir {
     dir: PathBuf,
     /// Held while snapshots are renamed or removed.
     changing: Mutex<()>,
-    newest: Mutex<Option<SnapshotFile>>,
+    /// The file stays open, so that it can be read even if another process deletes it.
+    newest: Mutex<Option<(SnapshotFile, OpenFile)>>,
     /// Every step that changes the disk holds a read lock.
     closed: RwLock<bool>,
     write_seconds: Histogram,
@@ -137,7 +138,11 @@ impl SnapshotDir {
     /// The newest snapshot, if it goes beyond the entry `last`.
     fn newer_than(&self, last: Option<LogId>) -> Option<SnapshotFile> {
         let index = |last: Option<LogId>| last.map(|last| last.index);
-        lock(&self.newest).clone().filter(|newest| index(newest.last) > index(last))
+        self.newest().filter(|newest| index(newest.last) > index(last))
+    }
+
+    fn newest(&self) -> Option<SnapshotFile> {
+        lock(&self.newest).as_ref().map(|(newest, _)| newest.clone())
     }
 
     /// Begins a step that changes the disk, unless the snapshots are closed. [`Snapshots::close`]
@@ -195,7 +200,7 @@ impl Snapshots {
 
     /// The newest snapshot, if there is one. Does not touch the disk.
     pub fn newest(&self) -> Option<SnapshotFile> {
-        lock(&self.shared.newest).clone()
+        self.shared.newest()
     }
 
     /// How long it took to write each snapshot, in seconds.
@@ -204,11 +209,22 @@ impl Snapshots {
     }
 
     /// Opens the newest snapshot. The file can be read to its end even if a newer one replaces it.
-    pub fn open_newest(&self) -> Result<Option<(SnapshotFile, OpenFile)>, SnapshotError> {
+    pub fn open_newest(&self) -> Option<(SnapshotFile, OpenFile)> {
+        lock(&self.shared.newest).clone()
+    }
+
+    /// The newest snapshot and what has happened to it, if it is no longer the file on disk.
+    pub fn find_loss(&self) -> io::Result<Option<(PathBuf, FileLoss)>> {
         let _unchanged = lock(&self.shared.changing);
-        let Some(newest) = self.newest() else { return Ok(None) };
-        let file = self.shared.disk.open(&newest.path, OpenMode::Read)?;
-        Ok(Some((newest, file)))
+        let Some((newest, file)) = self.open_newest() else { return Ok(None) };
+        let loss = disk::find_loss(&*self.shared.disk, &newest.path, &*file, newest.bytes)?;
+        Ok(loss.map(|loss| (newest.path, loss)))
+    }
+
+    /// Creates the directory again if it is missing.
+    pub fn make_dir(&self) -> io::Result<()> {
+        let _open = self.shared.enter()?;
+        disk::make_dir(&*self.shared.disk, self.dir())
     }
 
     /// Writes `state` to a new file, which is durable and the newest snapshot when this returns.
@@ -287,11 +303,12 @@ impl Snapshots {
         let path = self.shared.dir.join(file_name(last));
         let bytes = file.file().size()?;
         file.persist(&path)?;
+        let file = self.shared.disk.open(&path, OpenMode::Read)?;
 
         // The file is durable under its final name, so the older snapshots may go.
         let snapshot =
             SnapshotFile { path, last, membership: Arc::clone(&header.membership), bytes };
-        *lock(&self.shared.newest) = Some(snapshot.clone());
+        *lock(&self.shared.newest) = Some((snapshot.clone(), file));
         self.remove_all_but(&snapshot.path);
         Ok(snapshot)
     }
@@ -340,11 +357,12 @@ fn describe_file(
     disk: &dyn Disk,
     path: PathBuf,
     position: SnapshotPosition,
-) -> Result<SnapshotFile, SnapshotError> {
+) -> Result<(SnapshotFile, OpenFile), SnapshotError> {
     let (file, bytes) = open_file(disk, &path)?;
+    let open = Arc::clone(file.get_ref().file());
     let header = read_header(file, bytes).map_err(|error| SnapshotError::read(&path, error))?;
     check_name(&path, position, header.last)?;
-    Ok(SnapshotFile { path, last: header.last, membership: header.membership, bytes })
+    Ok((SnapshotFile { path, last: header.last, membership: header.membership, bytes }, open))
 }
 
 /// Checks that the position in a file's name is that of the last entry in the file.

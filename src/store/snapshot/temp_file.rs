@@ -122,7 +122,7 @@ impl Drop for TempFile {
     fn drop(&mut self) {
         let removed = self.shared.enter().and_then(|_open| self.shared.disk.remove(&self.path));
         if let Err(error) = removed
-            && error.kind() != io::ErrorKind::NotFound
+            && !disk::is_lost(&error)
         {
             tracing::warn!(path = %self.path.display(), %error, "a temporary file remains");
         }

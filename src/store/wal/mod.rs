@@ -17,6 +17,7 @@ mod batch_index;
 mod dump;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod lost_files;
 mod metrics;
 mod open;
 mod readable;
@@ -53,6 +54,7 @@ use crate::store::wal::shared_state::{IndexChange, LogState, SharedWal, WalReque
 use crate::store::wal::view::index_after;
 
 pub use crate::store::wal::dump::{SegmentPiece, SegmentPieces};
+pub use crate::store::wal::lost_files::LogFiles;
 pub use crate::store::wal::open::ReadLog;
 pub use crate::store::wal::readable::Readable;
 pub use crate::store::wal::reader::Scrubbed;
@@ -201,7 +203,7 @@ impl Wal {
             for (entry, record) in entries.into_iter().zip(&records) {
                 state.view.append_encoded(entry, record.slice(RECORD_HEADER_BYTES..), request);
             }
-            Some(WalRequest { records, change, done })
+            Some(WalRequest { step: None, records, change, done })
         };
         self.shared().submit(make)?;
 
@@ -357,11 +359,6 @@ impl Wal {
         reader::scrub(self.shared(), after)
     }
 
-    /// Ends the log with an error, as if it could not be written.
-    pub fn fail(&self, error: &io::Error) {
-        self.shared().fail(error);
-    }
-
     /// Waits until the log has failed, and returns the reason. The process must end then.
     pub async fn wait_for_failure(&self) -> io::Error {
         match self.shared().wait_for_end().await {
@@ -374,6 +371,11 @@ impl Wal {
     pub async fn close(&self) -> io::Result<()> {
         self.shared().close();
         self.shared().wait_for_end().await
+    }
+
+    /// The log's files, to notice and repair their loss.
+    pub fn files(&self) -> LogFiles<'_> {
+        LogFiles::new(self.shared())
     }
 
     /// The number of truncations and purges.
@@ -407,7 +409,7 @@ impl Wal {
 
             // The caller may have stopped waiting.
             let done: Done = Box::new(move |result| drop(sender.send(result)));
-            Some(WalRequest { records: vec![records.into()], change, done: Some(done) })
+            Some(WalRequest { step: None, records: vec![records.into()], change, done: Some(done) })
         };
         let queued = self.shared().submit(queue);
 

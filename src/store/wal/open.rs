@@ -26,7 +26,8 @@ use crate::store::disk::{self, Disk, FileStream, OpenMode};
 use crate::store::load_meter::LoadMeter;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::readable::Readable;
-use crate::store::wal::recovery::{RecoveredSegment, Recovery, WalEnd, WalError};
+use crate::store::wal::recovery::{Recovery, WalEnd, WalError};
+use crate::store::wal::segments::names::{self, Extension};
 use crate::store::wal::segments::sync_marker::{self, SyncMarker};
 use crate::store::wal::segments::{self, START, Segment};
 use crate::store::wal::shared_state::{SharedWal, StoredSegment};
@@ -85,10 +86,11 @@ impl ReadLog {
             readable: Readable::default(),
         };
 
-        let files = segments::list(&*log.disk, dir)?;
+        let files = names::list(&*log.disk, dir)?;
         let sizes = files.iter().map(|(_, path)| log.disk.open(path, OpenMode::Read)?.size());
         let step = meter.begin("checking the log", sizes.sum::<io::Result<u64>>()?);
 
+        log.recovery.files.clone_from(&files);
         let mut bytes = Vec::new();
         let skimmed = files.len().saturating_sub(decoded_segments);
         for (number, path) in files {
@@ -135,7 +137,7 @@ impl ReadLog {
 
         batches.into_iter().map(move |(BatchPosition { segment, offset }, until)| {
             let wanted = std::mem::replace(&mut next, until)..until;
-            let segment = Segment::of_batch(&*self.disk, &self.dir, segment, offset)?;
+            let segment = Segment::of_batch(&*self.disk, self.recovery.path(segment), segment, offset)?;
             segment.read_entries(offset, &wanted)
         })
     }
@@ -222,24 +224,24 @@ fn start(
     cache_bytes_max: usize,
 ) -> Result<Arc<SharedWal>, WalError> {
     let WalOptions { disk, dir, .. } = options;
-    let Recovery { mut view, index, segments, end, last_batch, .. } = recovery;
-    view.set_cache_limit(cache_bytes_max);
-
     disk::make_dir(&**disk, dir)?;
     segments::remove_unfinished(&**disk, dir)?;
     // The previous process may have been killed before it synced the name of a segment.
     disk.sync_dir(dir)?;
 
     // Continue at the end of the log, or create the first segment of a new log.
-    let (files, end) = if let Some(end) = end {
-        (clean_up(options, &segments, end, last_batch)?, end)
+    let (files, end) = if let Some(end) = recovery.end {
+        (clean_up(options, &recovery, end)?, end)
     } else {
-        let first = Segment::create(options, 1)?;
+        let first = Segment::create(options, 1, Extension::Log)?;
         let position = BatchPosition { segment: 1, offset: START };
         let mut files = SegmentFiles::new();
-        files.insert(1, StoredSegment { segment: Arc::new(first), end: START });
+        files.insert(1, StoredSegment::new(first, START)?);
         (files, WalEnd { position, sequence: 1 })
     };
+    let Recovery { mut view, index, .. } = recovery;
+    view.set_cache_limit(cache_bytes_max);
+
     let current = Arc::clone(&files[&end.position.segment].segment);
     info!(
         dir = %dir.display(),
@@ -249,7 +251,7 @@ fn start(
         "log recovered"
     );
 
-    let shared = Arc::new(SharedWal::new(view, index, files));
+    let shared = Arc::new(SharedWal::new(Arc::clone(disk), view, index, files));
     let marker = SyncMarker::open(&**disk, dir)?;
     WalWriter::start(&shared, options.clone(), marker, current, end)?;
     Ok(shared)
@@ -261,15 +263,14 @@ type SegmentFiles = BTreeMap<u64, StoredSegment>;
 /// Returns the segments of the log.
 fn clean_up(
     options: &WalOptions,
-    segments: &[RecoveredSegment],
+    recovery: &Recovery,
     end: WalEnd,
-    last_batch: Option<u64>,
 ) -> io::Result<SegmentFiles> {
-    let WalOptions { disk, dir, .. } = options;
+    let disk = &options.disk;
     let mut files = SegmentFiles::new();
     let mut unused = Vec::new();
-    for found in segments {
-        let segment = Segment::open(&**disk, dir, found.number, found.identity)?;
+    for found in &recovery.segments {
+        let segment = Segment::open(&**disk, recovery.path(found.number), found.number, found.identity)?;
         if found.has_remains {
             warn!(
                 segment = %segment.path().display(),
@@ -283,8 +284,7 @@ fn clean_up(
         if found.number > end.position.segment {
             unused.push(segment);
         } else {
-            let stored = StoredSegment { segment: Arc::new(segment), end: found.end };
-            files.insert(found.number, stored);
+            files.insert(found.number, StoredSegment::new(segment, found.end)?);
         }
     }
 
@@ -302,7 +302,7 @@ fn clean_up(
     // After a failed sync, pages look clean although they are not on disk, and a later sync writes
     // nothing (Rebello et al., ATC '20). Only the last batch can be affected, so it is written
     // again.
-    if let Some(last) = last_batch {
+    if let Some(last) = recovery.last_batch {
         current.file.write_at(&current.read_batch(last)?, last)?;
     }
     current.file.sync()?;

@@ -174,7 +174,7 @@ pub struct Scrubbed {
 pub(super) fn scrub(shared: &SharedWal, after: u64) -> io::Result<Option<Scrubbed>> {
     shared.check()?;
 
-    let (StoredSegment { segment, end }, last) = {
+    let (StoredSegment { segment, end, .. }, last) = {
         let state = shared.lock();
         let mut segments = state.segments.range(after + 1..);
 

@@ -18,11 +18,11 @@ use sagedb_protocol::log::{Entry, Payload, StoredMembership};
 use sagedb_types::ids::{GroupId, LogId, NodeId};
 
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
-use crate::store::wal::segments;
 use crate::store::wal::segments::format::{
     BatchRef, FORMAT_VERSION, HeaderError, SEGMENT_START, SegmentHeader, WalRecord, WalRecords,
     batch_at, find_batches,
 };
+use crate::store::wal::segments::names::Extension;
 use crate::store::wal::view::{LogView, index_after};
 
 /// Why a log can't be opened.
@@ -137,6 +137,8 @@ pub(super) struct RecoveredSegment {
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     dir: PathBuf,
+    /// The files of the segments, by number.
+    pub(super) files: Vec<(u64, PathBuf)>,
     /// Whether to [skim](WalRecords::next_record) the next segments.
     pub(super) skims: bool,
     /// The node that wrote the log.
@@ -161,6 +163,15 @@ impl Recovery {
         Self { dir: dir.to_owned(), ..Self::default() }
     }
 
+    /// The file of a segment. A missing one is named like the newest.
+    pub(super) fn path(&self, number: u64) -> PathBuf {
+        if let Ok(at) = self.files.binary_search_by_key(&number, |(number, _)| *number) {
+            return self.files[at].1.clone();
+        }
+        let newest = self.files.last().and_then(|(_, path)| Extension::of(path));
+        newest.unwrap_or(Extension::Log).path(&self.dir, number)
+    }
+
     /// Reads the next segment: the whole file with this number in its name.
     pub(super) fn segment(&mut self, number: u64, bytes: &[u8]) -> Result<(), WalError> {
         // Can't overflow: a segment with a higher number than `COUNTER_MAX` is corrupt.
@@ -170,7 +181,7 @@ impl Recovery {
         }
 
         // The header must match the name of the file, and the node of the earlier segments.
-        let path = || segments::path(&self.dir, number);
+        let path = || self.path(number);
         let header = match SegmentHeader::decode(bytes) {
             Ok(header) if header.number == number => header,
             Ok(header) => return Err(self.corruption(number, 0, Why::Renumbered(header.number))),
@@ -292,7 +303,7 @@ impl Recovery {
     }
 
     fn corrupt_batch(&self, sequence: u64, segment: u64, offset: u64, why: Why) -> WalError {
-        let segment = segments::path(&self.dir, segment);
+        let segment = self.path(segment);
         let last_good = self.view.last();
         WalError::Corrupt { segment, offset, sequence, last_good, why }
     }

@@ -18,6 +18,7 @@ use sagedb_types::host;
 use sagedb_types::ids::{Index, LogId};
 use tokio::sync::{Notify, watch};
 
+use crate::store::disk::Disk;
 use crate::store::wal::Done;
 use crate::store::wal::batch_index::{BatchIndex, BatchPosition};
 use crate::store::wal::metrics::WalMetrics;
@@ -45,8 +46,21 @@ pub(super) enum IndexChange {
     Purge(Index),
 }
 
+/// A change of the log's files, between two batches. Its failure does not end the log.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FileStep {
+    /// Continues in a new segment, which needs no earlier one once a snapshot has this entry.
+    Restart(LogId),
+    /// Removes the files from before the restart.
+    EndRestart,
+    /// Gives all segments the extension `seg`.
+    Rename,
+}
+
 /// Records that wait for the writer.
 pub(super) struct WalRequest {
+    /// Precedes the records. If it fails, they are not written.
+    pub(super) step: Option<FileStep>,
     /// The encoded records. Each element goes into one batch. An append has one for each entry, and
     /// every other request only one.
     pub(super) records: Vec<Bytes>,
@@ -61,6 +75,14 @@ pub(super) struct StoredSegment {
     pub(super) segment: Arc<Segment>,
     /// The end of its last batch.
     pub(super) end: u64,
+    /// The least length of its file, in bytes.
+    pub(super) len: u64,
+}
+
+impl StoredSegment {
+    pub(super) fn new(segment: Segment, end: u64) -> io::Result<Self> {
+        Ok(Self { len: segment.file.size()?, segment: Arc::new(segment), end })
+    }
 }
 
 /// The state that the mutex protects.
@@ -71,6 +93,13 @@ pub(super) struct LogState {
     pub(super) index: BatchIndex,
     /// The segments with batches, by number.
     pub(super) segments: BTreeMap<u64, StoredSegment>,
+    /// The first segment since the last [restart](super::lost_files), or 0. Earlier ones are only
+    /// open files.
+    pub(super) first_on_disk: u64,
+    /// The entry that a snapshot must have to end that restart.
+    pub(super) awaited_snapshot: Option<LogId>,
+    /// The newest entry that could not be read, because another process had overwritten its file.
+    pub(super) unreadable: Option<Index>,
     /// The number of truncations and purges. A reader that takes several steps notices them.
     pub(super) cuts: u64,
     /// The size of all records queued since the log was opened, in bytes.
@@ -111,7 +140,7 @@ impl LogState {
             let mut records = Vec::new();
             WalRecord::Committed(self.view.committed).encode(&mut records);
             let records = vec![records.into()];
-            self.push(WalRequest { records, change: IndexChange::None, done: None });
+            self.push(WalRequest { step: None, records, change: IndexChange::None, done: None });
         }
     }
 
@@ -138,6 +167,7 @@ type WalExit = Result<(), Arc<io::Error>>;
 
 /// The state of one open log.
 pub(super) struct SharedWal {
+    pub(super) disk: Arc<dyn Disk>,
     state: Mutex<LogState>,
     /// Wakes the writer.
     queued: Notify,
@@ -152,6 +182,7 @@ pub(super) struct SharedWal {
 impl SharedWal {
     /// The state of a log that was just recovered.
     pub(super) fn new(
+        disk: Arc<dyn Disk>,
         view: LogView,
         index: BatchIndex,
         segments: BTreeMap<u64, StoredSegment>,
@@ -161,6 +192,9 @@ impl SharedWal {
             view,
             index,
             segments,
+            first_on_disk: 0,
+            awaited_snapshot: None,
+            unreadable: None,
             cuts: 0,
             bytes_appended: 0,
             queue: Vec::new(),
@@ -171,6 +205,7 @@ impl SharedWal {
         };
 
         Self {
+            disk,
             state: Mutex::new(state),
             queued: Notify::new(),
             emptied: Notify::new(),

@@ -3,7 +3,8 @@
 //! It takes all queued requests, writes them as one batch, syncs once and then calls every `done`:
 //! group commit without a timer. A batch ends early at the end of its segment or at
 //! [`WAL_BATCH_BYTES`]. The next batch is written only when the previous one is on disk. The first
-//! error ends the log; nothing is retried.
+//! error ends the log; nothing is retried. The exception is the loss of files or of their
+//! directory, which [`lost_files`](super::lost_files) repairs.
 //!
 //! `planted::bug` is always false in a release.
 
@@ -17,16 +18,18 @@ use sagedb_base::limits::WAL_BATCH_BYTES;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime;
 use sagedb_types::host;
+use sagedb_types::ids::LogId;
 
 use crate::store::disk;
 use crate::store::threads::start;
 use crate::store::wal::batch_index::BatchPosition;
 use crate::store::wal::recovery::WalEnd;
 use crate::store::wal::segments::format::{BatchBuilder, batch_len};
+use crate::store::wal::segments::names::{self, Extension};
 use crate::store::wal::segments::next::NextSegment;
 use crate::store::wal::segments::sync_marker::SyncMarker;
 use crate::store::wal::segments::{START, Segment};
-use crate::store::wal::shared_state::{IndexChange, SharedWal, StoredSegment, WalRequest};
+use crate::store::wal::shared_state::{FileStep, IndexChange, SharedWal, StoredSegment, WalRequest};
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 
@@ -36,6 +39,8 @@ pub(super) struct WalWriter {
     options: WalOptions,
     marker: SyncMarker,
     segment: Arc<Segment>,
+    /// The extension of new segments.
+    extension: Extension,
     /// The next segment, which is prepared in the background.
     next: Option<NextSegment>,
     /// The removal of purged segments in the background.
@@ -68,6 +73,7 @@ impl WalWriter {
             options,
             marker,
             len: segment.file.size()?,
+            extension: segment.extension(),
             segment,
             next: None,
             removal: None,
@@ -122,7 +128,19 @@ impl WalWriter {
     /// Writes and syncs the requests, in one batch if they fit.
     fn write(&mut self, requests: Vec<WalRequest>) -> io::Result<()> {
         let mut result = Ok(());
-        for WalRequest { records, change, done } in requests {
+        for WalRequest { step, mut records, change, mut done } in requests {
+            if let Some(step) = step {
+                result = result.and_then(|()| self.write_and_sync());
+                if result.is_ok()
+                    && let Err(error) = self.change_files(step)
+                {
+                    records.clear();
+                    if let Some(done) = done.take() {
+                        done(Err(error));
+                    }
+                }
+            }
+
             // After an error, the remaining callers only wait for the failure of the log.
             if result.is_ok() {
                 result = self.add(records, change);
@@ -165,7 +183,7 @@ impl WalWriter {
 
         // A batch never spans two segments.
         if self.batch.records_len() == 0 && !self.fits(records.len()) {
-            self.rotate(START + batch_len(records.len()) as u64)?;
+            self.rotate(batch_len(records.len()) as u64)?;
         }
 
         self.batch.push(records);
@@ -177,26 +195,105 @@ impl WalWriter {
         self.offset + batch_len(records) as u64 <= self.len
     }
 
-    /// Continues in the next segment, which gets at least this many bytes.
+    /// Continues in the next segment, which gets space for a batch of this many bytes.
     fn rotate(&mut self, bytes: u64) -> io::Result<()> {
-        let segment = match self.next.take().map(NextSegment::finish) {
-            Some(Ok(segment)) => segment,
-            // A full disk is not fatal yet: the attempt in the background may have been minutes
-            // ago, and the disk may have space again.
-            Some(Err(error)) if !disk::is_full(&error) => return Err(error),
-            Some(Err(_)) | None => Segment::create(&self.options, self.segment.number + 1)?,
+        let created = match self.next.take().map(NextSegment::finish) {
+            Some(Ok(segment)) => Ok(segment),
+            // The attempt in the background may have been minutes ago. The disk may have space
+            // again, or the directory may be back.
+            Some(Err(error)) if !disk::is_full(&error) && !disk::is_lost(&error) => Err(error),
+            Some(Err(_)) | None => {
+                Segment::create(&self.options, self.segment.number + 1, self.extension)
+            }
         };
 
-        // A very long record needs a larger segment.
-        self.len = segment.file.size()?;
-        if self.len < bytes {
-            segment.file.allocate(bytes)?;
-            self.len = bytes;
+        match created {
+            Ok(segment) => self.continue_in(segment)?,
+            // Without a directory, the current file grows until the log is restarted.
+            Err(error) if disk::is_lost(&error) => {}
+            Err(error) => return Err(error),
         }
 
+        // A very long batch needs a larger segment.
+        if self.len < self.offset + bytes {
+            self.len = self.offset + bytes;
+            self.segment.file.allocate(self.len)?;
+        }
+        Ok(())
+    }
+
+    fn continue_in(&mut self, segment: Segment) -> io::Result<()> {
+        self.len = segment.file.size()?;
         self.offset = START;
         self.segment = Arc::new(segment);
         Ok(())
+    }
+
+    /// Executes a step, while no batch is open.
+    fn change_files(&mut self, step: FileStep) -> io::Result<()> {
+        wait_for(&mut self.removal).transpose()?;
+        match step {
+            FileStep::Restart(base) => self.restart(base),
+            FileStep::EndRestart => {
+                let first = self.shared.lock().first_on_disk;
+                names::remove_before(&*self.options.disk, &self.options.dir, first)?;
+                self.shared.lock().awaited_snapshot = None;
+                Ok(())
+            }
+            FileStep::Rename => self.rename(),
+        }
+    }
+
+    /// Continues in a segment that doesn't follow any file in the directory.
+    fn restart(&mut self, base: LogId) -> io::Result<()> {
+        let WalOptions { disk, dir, .. } = self.options.clone();
+        self.discard_next()?;
+        disk::make_dir(&*disk, &dir)?;
+        self.marker = SyncMarker::open(&*disk, &dir)?;
+        if self.extension == Extension::Seg {
+            names::write_guard(&*disk, &dir)?;
+        }
+
+        let listed = names::list(&*disk, &dir)?.last().map_or(0, |(number, _)| *number);
+        let number = listed.max(self.segment.number).saturating_add(2);
+        self.continue_in(Segment::create(&self.options, number, self.extension)?)?;
+
+        let mut state = self.shared.lock();
+        state.first_on_disk = number;
+        state.awaited_snapshot = Some(base);
+        Ok(())
+    }
+
+    fn rename(&mut self) -> io::Result<()> {
+        let WalOptions { disk, dir, .. } = self.options.clone();
+        let mut segments = self.shared.lock().segments.clone();
+        let first = self.shared.lock().first_on_disk;
+        segments.retain(|number, stored| {
+            *number >= first && stored.segment.extension() == Extension::Log
+        });
+        if segments.is_empty() {
+            return Ok(());
+        }
+
+        self.discard_next()?;
+        names::write_guard(&*disk, &dir)?;
+        self.extension = Extension::Seg;
+
+        // The current segment is the last to be renamed, so it shows that all others were.
+        for (number, stored) in segments {
+            let segment = Arc::new(stored.segment.rename(&self.options)?);
+            if number == self.segment.number {
+                self.segment = Arc::clone(&segment);
+            }
+            self.shared.lock().segments.insert(number, StoredSegment { segment, ..stored });
+        }
+        disk.sync_dir(&dir)
+    }
+
+    /// Removes the segment that was prepared, if there is one.
+    fn discard_next(&mut self) -> io::Result<()> {
+        let Some(Ok(next)) = self.next.take().map(NextSegment::finish) else { return Ok(()) };
+        ignore_loss(disk::remove(&*self.options.disk, next.path()))
     }
 
     /// Writes the batch, syncs it, and notifies the callers that wait for it.
@@ -232,7 +329,8 @@ impl WalWriter {
             self.batch.clear();
 
             // Readers can find the entries on disk from now on, so the cache may drop them.
-            let stored = StoredSegment { segment: Arc::clone(&self.segment), end: self.offset };
+            let segment = Arc::clone(&self.segment);
+            let stored = StoredSegment { segment, end: self.offset, len: self.len };
             let changes = std::mem::take(&mut self.changes);
             freed = self.shared.note_written(position, stored, changes, self.requests);
         }
@@ -241,9 +339,7 @@ impl WalWriter {
             done(Ok(()));
         }
 
-        if !freed.is_empty() {
-            self.remove(freed)?;
-        }
+        self.remove(freed)?;
         self.prepare_next();
         Ok(())
     }
@@ -251,21 +347,30 @@ impl WalWriter {
     /// Prepares the next segment when the current one is half full.
     fn prepare_next(&mut self) {
         if self.next.is_none() && self.offset - START >= (self.len - START) / 2 {
-            self.next = Some(NextSegment::start(self.options.clone(), self.segment.number + 1));
+            let number = self.segment.number + 1;
+            self.next = Some(NextSegment::start(self.options.clone(), number, self.extension));
         }
     }
 
-    /// Removes purged segments, oldest first and each durably before the next, so that a crash
-    /// never leaves a gap.
+    /// Removes purged segments in the background.
     fn remove(&mut self, purged: Vec<Arc<Segment>>) -> io::Result<()> {
+        let Some(kept) = purged.last().map(|last| last.number + 1) else { return Ok(()) };
+
         // The previous removal has older segments, so it must end first.
         wait_for(&mut self.removal).transpose()?;
-        let disk = Arc::clone(&self.options.disk);
+        let WalOptions { disk, dir, .. } = self.options.clone();
         self.removal = Some(start(move || {
-            purged.iter().try_for_each(|segment| disk::remove(&*disk, segment.path()))
+            // Closing a deleted file frees its blocks, which may take long.
+            drop(purged);
+            ignore_loss(names::remove_before(&*disk, &dir, kept))
         }));
         Ok(())
     }
+}
+
+/// A removal needs no directory to be there. If it returns, the next purge removes its old files.
+fn ignore_loss(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if disk::is_lost(&error) { Ok(()) } else { Err(error) })
 }
 
 /// Waits for work in the background and returns its result, or `None` if there is no such work.

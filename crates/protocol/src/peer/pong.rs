@@ -31,6 +31,9 @@ pub struct Pong {
     /// Whether its disk has no space for puts.
     #[serde(skip_serializing_if = "is_default")]
     pub disk_full: bool,
+    /// Whether its state is only in memory, because another process has taken its files.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lost_files: bool,
     /// Whether its process is about to stop.
     #[serde(skip_serializing_if = "is_default")]
     pub stopping: bool,
@@ -88,6 +91,7 @@ impl From<&ReplicaStatus> for Pong {
             has_leader: status.leader_url.is_some(),
             pending_write_ms: status.pending_write_ms,
             disk_full: status.disk_full,
+            lost_files: status.lost_files.is_some(),
             fit: placement.fit,
             zone: status.zone.clone(),
             leader_zones: placement.leader_zones,

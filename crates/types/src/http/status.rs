@@ -160,6 +160,9 @@ pub struct ReplicaStatus {
     pub overridden_flags: BTreeMap<String, String>,
     /// Whether its disk is nearly full. If so, it refuses writes of values while it leads.
     pub disk_full: bool,
+    /// Which of its files another process has deleted or changed, until it has written them again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_files: Option<String>,
     /// The speed and the free space of its disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskStatus>,

@@ -6,6 +6,7 @@
 mod access;
 mod archive;
 mod copies;
+mod data_loss;
 pub(super) mod moves;
 mod nodes;
 mod voters;
@@ -22,6 +23,7 @@ use sagedb_types::http::{
 use sagedb_types::units::show_duration;
 use sagedb_types::url::node_of;
 
+use crate::coordinator::operations::problems::data_loss::Finding;
 use crate::coordinator::operations::problems::nodes::{CERTIFICATE_EXPIRED, NodeReports};
 pub(super) use crate::coordinator::operations::problems::voters::has_lost_quorum;
 use crate::coordinator::operations::problems::voters::{
@@ -39,9 +41,6 @@ const MEMORY_PERCENT_MAX: u64 = 90;
 
 /// What to do about a lost group, if none is left.
 const SEE_RESTORE: &str = "see \"Most disks are lost\" in docs/troubleshoot.md.";
-
-/// What is wrong, in a sentence, and what to do.
-type Finding = (Severity, String, String);
 
 /// The problems of all groups, the worst first. `unused` has the names of groups outside the ring,
 /// each with the URL of a replica.
@@ -82,6 +81,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
 
         for replica in &group.replicas {
             let url = &replica.url;
+            add("lost-files", url, data_loss::lost_files(name, replica));
             add("differs", url, differs(name, replica));
             add("invariant", node_of(url), violated_invariant(replica));
             add("clock", url, clock(group, replica));

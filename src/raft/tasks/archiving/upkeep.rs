@@ -18,7 +18,6 @@ use crate::archive::envelope::OBJECT_BYTES;
 use crate::archive::names::{ObjectName, SnapshotName};
 use crate::archive::read_back::Audit;
 use crate::archive::retention::{horizon, obsolete};
-use crate::raft::adapter::state_machine::on_disk;
 use crate::raft::tasks::archiving::{Archiver, READ_BYTES, ROLE_INTERVAL, UPLOAD_INTERVAL, report};
 use crate::store::disk::{FileStream, OpenFile};
 use crate::store::snapshot::visit;
@@ -239,9 +238,7 @@ impl Archiver<'_> {
             sleep(ROLE_INTERVAL).await;
         }
 
-        let snapshots = storage.snapshots.clone();
-        let (newest, file) =
-            on_disk(move || snapshots.open_newest()).await?.context("no snapshot")?;
+        let (newest, file) = storage.snapshots.open_newest().context("no snapshot")?;
         let stream = FileStream::new(Arc::clone(&file));
 
         // Verify the whole file: retention will delete the older snapshots because of this one.

@@ -89,6 +89,7 @@ impl Driver {
         let actions = self.machine.step(event, &health, now);
 
         self.adopt(self.machine.stance());
+        self.replica.storage.lost_files.set_group_affected(health.depends_on_lost_files());
         for action in actions {
             // On a hung disk, openraft's queue may be full. The machine repeats what matters.
             timeout(TICK, self.execute(action)).await.ok();

@@ -59,11 +59,11 @@ fn a_reader_keeps_the_bytes_of_a_snapshot_that_was_replaced() {
     let (_dir, snapshots) = opened();
     let old = snapshots.write(&state_at(1, 100, 100)).unwrap();
     let bytes = fs::read(&old.path).unwrap();
-    let (found, open) = snapshots.open_newest().unwrap().unwrap();
+    let (found, open) = snapshots.open_newest().unwrap();
     assert_eq!(found, old);
     let new = snapshots.write(&state_at(2, 1, 1)).unwrap();
     assert!(!old.path.exists());
-    assert_eq!(snapshots.open_newest().unwrap().unwrap().0, new);
+    assert_eq!(snapshots.open_newest().unwrap().0, new);
     let mut read = vec![];
     FileStream::new(open).read_to_end(&mut read).unwrap();
     assert_eq!(read, bytes);

@@ -17,6 +17,8 @@ use serde::de::DeserializeOwned;
 
 /// The version of this format.
 pub(crate) const FORMAT_VERSION: u32 = 1;
+/// The version in the [guard](super::names). No segment has it.
+const GUARD_VERSION: u32 = 2;
 const MAGIC: [u8; 8] = *b"SAGE-LOG";
 /// The fields of a segment's header and their checksum, in bytes.
 pub(crate) const HEADER_BYTES: usize = 64;
@@ -59,9 +61,18 @@ pub(crate) enum HeaderError {
 impl SegmentHeader {
     /// Encodes the first page of the segment.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        self.encode_as(FORMAT_VERSION)
+    }
+
+    /// Encodes a header that every release refuses as being of another version.
+    pub(crate) fn encode_guard() -> Vec<u8> {
+        Self { number: 0, node: NodeId(0), identity: 0 }.encode_as(GUARD_VERSION)
+    }
+
+    fn encode_as(&self, version: u32) -> Vec<u8> {
         let mut page = vec![0; SEGMENT_START];
         page[0..8].copy_from_slice(&MAGIC);
-        page[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        page[8..12].copy_from_slice(&version.to_le_bytes());
         page[16..24].copy_from_slice(&self.number.to_le_bytes());
         page[24..32].copy_from_slice(&self.node.0.to_le_bytes());
         page[32..40].copy_from_slice(&self.identity.to_le_bytes());

@@ -1,10 +1,11 @@
 //! Segment files: how one is created, written and read.
 //!
-//! A file gets its name `<number>.log` only after it is preallocated and its header is on disk. So
+//! A file gets its [name](names) only after it is preallocated and its header is on disk. So
 //! a segment without a valid header is corrupt, never merely unfinished. Unfinished files end in
 //! `.tmp`; recovery ignores them. Every directory change is synced. No sync is retried.
 
 pub(in crate::store::wal) mod format;
+pub(in crate::store::wal) mod names;
 pub(in crate::store::wal) mod next;
 pub(in crate::store::wal) mod sync_marker;
 
@@ -16,11 +17,12 @@ use sagedb_protocol::log::Entry;
 use sagedb_types::host;
 use sagedb_types::ids::Index;
 
-use crate::store::disk::{self, Disk, OpenFile, OpenMode};
+use crate::store::disk::{self, Disk, FileLoss, OpenFile, OpenMode};
 use crate::store::wal::WalOptions;
 use crate::store::wal::segments::format::{
-    BATCH_HEADER_BYTES, SEGMENT_START, SegmentHeader, WalRecords,
+    BATCH_HEADER_BYTES, HEADER_BYTES, SEGMENT_START, SegmentHeader, WalRecords,
 };
+use crate::store::wal::segments::names::Extension;
 
 /// The next segment is filled with zeros in steps of this many bytes, each followed by a sync, so
 /// that the writer's own syncs never wait behind more.
@@ -42,27 +44,6 @@ pub(crate) struct Segment {
     pub(crate) file: OpenFile,
 }
 
-/// The segments in `dir`, by number. There are none if the directory does not exist.
-pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut segments = Vec::new();
-    for path in disk.list(dir)? {
-        if let Some(name) = path.file_name().and_then(|name| name.to_str())
-            && let Some(digits) = name.strip_suffix(".log")
-            && let Ok(number) = digits.parse()
-        {
-            segments.push((number, path));
-        }
-    }
-
-    segments.sort_unstable();
-    Ok(segments)
-}
-
-/// The path of a segment.
-pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{number:020}.log"))
-}
-
 /// The size of a segment in bytes, unless one batch needs more.
 pub(crate) fn usual_bytes(options: &WalOptions, number: u64) -> u64 {
     if number == 1 { options.segment_bytes.min(FIRST_SEGMENT_BYTES) } else { options.segment_bytes }
@@ -80,9 +61,9 @@ pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 
 impl Segment {
     /// Creates a segment and reserves its space, durably.
-    pub(crate) fn create(options: &WalOptions, number: u64) -> io::Result<Self> {
+    pub(crate) fn create(options: &WalOptions, number: u64, extension: Extension) -> io::Result<Self> {
         let disk = &*options.disk;
-        let path = path(&options.dir, number);
+        let path = extension.path(&options.dir, number);
         let temp = path.with_extension("tmp");
         let opened = disk.open(&temp, OpenMode::Truncate)?;
         let identity = host::random().max(1);
@@ -97,7 +78,7 @@ impl Segment {
 
         // Open the file again, so that later errors name its final path instead of the temporary
         // one.
-        Self::open(disk, &options.dir, number, identity)
+        Self::open(disk, path, number, identity)
     }
 
     /// Preallocates the file and writes the header, durably.
@@ -116,11 +97,10 @@ impl Segment {
     /// Opens an existing segment.
     pub(crate) fn open(
         disk: &dyn Disk,
-        dir: &Path,
+        path: PathBuf,
         number: u64,
         identity: u64,
     ) -> io::Result<Self> {
-        let path = path(dir, number);
         let file = disk.open(&path, OpenMode::Edit)?;
         Ok(Self { number, identity, path, file })
     }
@@ -129,11 +109,10 @@ impl Segment {
     /// be corrupt.
     pub(crate) fn of_batch(
         disk: &dyn Disk,
-        dir: &Path,
+        path: PathBuf,
         number: u64,
         offset: u64,
     ) -> io::Result<Self> {
-        let path = path(dir, number);
         let file = disk.open(&path, OpenMode::Read)?;
         let mut header = [0; BATCH_HEADER_BYTES];
         file.read_exact_at(&mut header, offset)?;
@@ -143,6 +122,28 @@ impl Segment {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(crate) fn extension(&self) -> Extension {
+        Extension::of(&self.path).unwrap_or(Extension::Log)
+    }
+
+    /// Renames the file to `<number>.seg`. The caller syncs the directory.
+    pub(crate) fn rename(&self, options: &WalOptions) -> io::Result<Self> {
+        let path = Extension::Seg.path(&options.dir, self.number);
+        options.disk.rename(&self.path, &path)?;
+        Self::open(&*options.disk, path, self.number, self.identity)
+    }
+
+    /// Checks that this is still the file at its path, with its header and at least `bytes`.
+    pub(crate) fn find_loss(&self, disk: &dyn Disk, bytes: u64) -> io::Result<Option<FileLoss>> {
+        // After a truncation, the next batch extends the file again, but leaves zeros before it.
+        let mut header = [0; HEADER_BYTES];
+        self.file.read_at(&mut header, 0)?;
+        if !SegmentHeader::decode(&header).is_ok_and(|header| header.identity == self.identity) {
+            return Ok(Some(FileLoss::Overwritten));
+        }
+        disk::find_loss(disk, &self.path, &*self.file, bytes)
     }
 
     /// Overwrites everything between two offsets with zeros, durably, in one sync. A crash may

@@ -13,6 +13,7 @@ use sagedb_types::host;
 
 use crate::store::threads;
 use crate::store::wal::WalOptions;
+use crate::store::wal::segments::names::Extension;
 use crate::store::wal::segments::{START, Segment, WAL_FILL_STEP_BYTES};
 
 /// After each step, the filling pauses this many times as long as the step took.
@@ -27,11 +28,11 @@ pub(crate) struct NextSegment {
 
 impl NextSegment {
     /// Starts to create the segment with this number.
-    pub(crate) fn start(options: WalOptions, number: u64) -> Self {
+    pub(crate) fn start(options: WalOptions, number: u64, extension: Extension) -> Self {
         let (cancel, cancelled) = mpsc::sync_channel(0);
         let caller = thread::current().id();
         let result = threads::start(move || {
-            let segment = Segment::create(&options, number)?;
+            let segment = Segment::create(&options, number, extension)?;
 
             // Without a thread of its own, as in a simulation, the caller is waiting already.
             let is_inline = thread::current().id() == caller;
@@ -72,7 +73,6 @@ mod tests {
     use super::*;
     use crate::store::disk::Real;
     use crate::store::wal::segments::format::SEGMENT_START;
-    use crate::store::wal::segments::path;
 
     #[cfg(target_os = "linux")]
     #[test]
@@ -84,7 +84,7 @@ mod tests {
             node: sagedb_types::ids::NodeId(1),
             segment_bytes: 16 << 20,
         };
-        let segment = Segment::create(&options, 1).unwrap();
+        let segment = Segment::create(&options, 1, Extension::Seg).unwrap();
 
         // Space that is only reserved counts as a hole.
         let file = fs::File::open(segment.path()).unwrap();
@@ -97,8 +97,9 @@ mod tests {
         let bytes = 3 * WAL_FILL_STEP_BYTES;
         let zeros_after_filling = |cancelled| {
             let dir = tempfile::tempdir().unwrap();
-            fs::write(path(dir.path(), 1), vec![1; bytes]).unwrap();
-            let segment = Segment::open(&Real, dir.path(), 1, 1).unwrap();
+            let path = Extension::Seg.path(dir.path(), 1);
+            fs::write(&path, vec![1; bytes]).unwrap();
+            let segment = Segment::open(&Real, path, 1, 1).unwrap();
             fill(&segment, &cancelled).unwrap();
 
             let content = fs::read(segment.path()).unwrap();

@@ -97,7 +97,7 @@ impl StoredBatch {
 
 /// The segment files of the log in `dir`, oldest first.
 fn segment_paths(dir: &Path) -> Vec<PathBuf> {
-    let segments = segments::list(&Real, &dir.join("wal")).unwrap();
+    let segments = segments::names::list(&Real, &dir.join("wal")).unwrap();
     segments.into_iter().map(|(_, path)| path).collect()
 }
 
