@@ -31,6 +31,10 @@ pub(crate) fn config(
         // A restarted leader must be elected again. It may have lost its last commit index, and
         // would serve stale state if it simply went on leading.
         enable_leader_restore: Some(false),
+
+        // A follower that was restored from an older copy gets the log again. Otherwise it would
+        // stay behind for as long as this leader does, and still vote.
+        allow_log_reversion: Some(true),
         max_payload_entries: APPEND_ENTRIES_MAX as u64,
 
         // `raft::tasks::compaction` decides when to take a snapshot, by the size of the log.

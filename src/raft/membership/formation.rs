@@ -213,6 +213,12 @@ impl Replica {
         if self.awaits_first_leader() {
             self.agree_on_time(sent, &answers);
         }
+        for identity in answers.iter().flat_map(|answer| &answer.identity) {
+            if identity.group.is_some() && identity.group == self.group.id() {
+                self.group.rollbacks.record_committed(identity.applied_id);
+            }
+        }
+
         let identities = answers.into_iter().map(|answer| answer.identity);
         let peers = self.options.peers.iter().cloned().zip(identities).collect();
         FormationView { me: self.me(), peers }

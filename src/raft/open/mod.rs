@@ -47,6 +47,7 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::leadership_handle::{LeadershipHandle, QueuedEvent};
 use crate::raft::replication::network::Network;
 use crate::raft::replication::peers::Peers;
+use crate::raft::replication::rollbacks::RollbackGuard;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::comparison::DivergenceCheck;
 use crate::raft::shared::disk_reserve::snapshot_margin;
@@ -96,7 +97,9 @@ impl Replica {
         let leadership = Arc::new(leadership);
         let state = machine.state().clone();
         let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses));
+        let rollbacks = Arc::new(RollbackGuard::new(state.clone()));
         let net = Network {
+            rollbacks: Arc::clone(&rollbacks),
             peers: Arc::clone(&peers),
             extras: Extras {
                 staleness: Arc::clone(&leader_staleness),
@@ -137,6 +140,7 @@ impl Replica {
             peers,
             formation: Mutex::default(),
             changes_members: false.into(),
+            rollbacks: Arc::clone(&rollbacks),
             lease,
             leader_staleness,
             follower_staleness: FollowerStaleness::new(clock, state.clone()),
@@ -172,7 +176,7 @@ impl Replica {
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget,
             opening_txns: RwLock::default(),
-            snapshot_receiver: SnapshotReceiver::new(snapshots, timing.stall()),
+            snapshot_receiver: SnapshotReceiver::new(snapshots, rollbacks, timing.stall()),
             snapshot_sends,
             search_service: OnceLock::new(),
             counters: Arc::default(),

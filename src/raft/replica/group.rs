@@ -34,6 +34,7 @@ use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::new_bytes::NewBytes;
 use crate::raft::replication::peers::Peers;
+use crate::raft::replication::rollbacks::RollbackGuard;
 use crate::raft::shared::lease::LeaderLease;
 use crate::store::datadir::meta::Meta;
 
@@ -61,6 +62,7 @@ pub(crate) struct RaftGroup {
     /// Set while the leader changes the membership: one change at a time.
     pub(crate) changes_members: AtomicBool,
 
+    pub(crate) rollbacks: Arc<RollbackGuard>,
     pub(crate) lease: Arc<LeaderLease>,
     pub(crate) leader_staleness: Arc<LeaderStaleness>,
     pub(crate) follower_staleness: FollowerStaleness,

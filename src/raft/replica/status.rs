@@ -61,6 +61,7 @@ impl Replica {
             keys: state.client_keys(),
             bytes: state.map.bytes(),
             applied: state.applied.map(|id| id.index),
+            applied_id: state.applied,
             zone: self.options.zone.clone(),
             protocol: versions::versions().newest,
             level: state.level,
@@ -156,6 +157,9 @@ impl Replica {
     fn hangs(&self) -> Option<String> {
         if self.storage.lost_files.report().is_some() {
             return Some("its files were deleted or replaced".into());
+        }
+        if self.group.rollbacks.contradicted().is_some() {
+            return Some("it keeps committed entries that its leader lacks".into());
         }
         if let Some(waits) = self.storage.wal.hangs_for()
             && waits >= HANGS_AFTER
@@ -267,6 +271,7 @@ impl Replica {
             hash: state.hash(),
             compared: self.comparison.agreed(),
             differs: self.comparison.differs(),
+            contradicted: self.group.rollbacks.contradicted(),
             lag_ms,
             clock_offset_ms: time.offset_ms,
             invariant_violations: Some(invariants::violations()).filter(|count| *count > 0),
@@ -412,6 +417,7 @@ impl Replica {
                     matched: matched(node),
                     round_trip_us: round_trip,
                     stalled: has_own_penalty || pong.is_some_and(|pong| pong.stalled),
+                    rolled_back: self.group.peers.was_rolled_back(node),
                     unreachable: health.and_then(Result::err),
                     node,
                     url,

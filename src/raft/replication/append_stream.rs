@@ -35,6 +35,7 @@ use crate::raft::replication::follower_staleness::{FollowerStaleness, Mark};
 use crate::raft::replication::leader_staleness::LeaderStaleness;
 use crate::raft::replication::leadership_handle::LeadershipHandle;
 use crate::raft::replication::peers::{OpenStream, Peer};
+use crate::raft::replication::rollbacks::RollbackGuard;
 use crate::raft::shared::group_time::GroupTime;
 use crate::raft::shared::lease::{self, LeaderLease, SendStamp};
 use crate::raft::shared::memory_budget::MemoryBudget;
@@ -273,11 +274,13 @@ pub(crate) async fn serve(
     wal: Wal,
     memory_budget: Arc<MemoryBudget>,
     staleness: &FollowerStaleness,
+    rollbacks: Arc<RollbackGuard>,
     (mut sender, receiver): (FrameSender, FrameReceiver),
 ) -> io::Result<()> {
     // What the reply needs to know about each message, while Raft works on it.
     let (queue, mut pending) = mpsc::channel::<(Mark, Working)>(APPENDS_IN_FLIGHT_MAX * 2);
-    let requests = stream::unfold((receiver, queue), |(mut receiver, queue)| async move {
+    let input = (receiver, queue, rollbacks);
+    let requests = stream::unfold(input, |(mut receiver, queue, rollbacks)| async move {
         // A broken stream ends like a closed one: earlier messages still get their replies.
         let frame = receiver.next().await.ok().flatten()?;
         let working = receiver.working();
@@ -285,10 +288,11 @@ pub(crate) async fn serve(
         let append =
             append.inspect_err(|error| tracing::warn!(%error, "invalid message from a leader"));
         let append = append.ok()?;
+        rollbacks.check_append(&append).ok()?;
 
         queue.send((Mark::new(&append), working)).await.ok()?;
         let request = convert::raft_append(append).ok()?;
-        Some((request, (receiver, queue)))
+        Some((request, (receiver, queue, rollbacks)))
     });
 
     // If the queue of the log is full, the stream waits here. If openraft waited instead, it would

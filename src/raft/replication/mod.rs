@@ -9,4 +9,5 @@ pub(crate) mod leadership_handle;
 pub(crate) mod network;
 pub(crate) mod new_bytes;
 pub(crate) mod peers;
+pub(crate) mod rollbacks;
 pub(crate) mod snapshot_stream;

@@ -21,7 +21,7 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftTypeConfig};
-use sagedb_protocol::peer::{self, Lane, Request, Response, TransferLeader};
+use sagedb_protocol::peer::{self, AppendReply, Lane, Request, Response, TransferLeader};
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::NodeId;
@@ -34,6 +34,7 @@ use crate::raft::adapter::type_config::{LogIdOf, TypeConfig, VoteOf};
 use crate::raft::replication::append_stream::{self, Extras};
 use crate::raft::replication::commit_delay::CommitDelay;
 use crate::raft::replication::peers::{Peer, Peers};
+use crate::raft::replication::rollbacks::RollbackGuard;
 use crate::raft::replication::snapshot_stream::{self, SnapshotSends};
 use crate::raft::shared::group_time::ClockReading;
 
@@ -48,6 +49,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) extras: Extras,
+    pub(crate) rollbacks: Arc<RollbackGuard>,
     pub(crate) appended: LastAppended,
     /// Signals that watchers wait for a commit.
     pub(crate) awaited: watch::Receiver<()>,
@@ -142,6 +144,14 @@ impl PeerClient {
         request.prev_log_id > known && !request.entries.is_empty()
     }
 
+    /// Records that the follower lacks an entry that it has acknowledged.
+    fn record_rollback(&mut self) {
+        self.matched = None;
+        if let Ok(peer) = self.peer() {
+            peer.record_rollback();
+        }
+    }
+
     /// Finds out whether the follower has the entry before those of `request`.
     ///
     /// The entries are not sent: they may be large, and a rejection would end the stream. If the
@@ -192,6 +202,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         match self.call(Request::Append(append), DISK_WAIT_MAX).await? {
             Response::Append(reply) => {
                 self.shared.extras.lease.record_reply(self.follower, stamp, &reply);
+                // A heartbeat follows the last entry that the follower has acknowledged.
+                if !self.pipelined && reply == AppendReply::Conflict {
+                    self.record_rollback();
+                }
                 convert::raft_append_reply(&reply, prev, last).map_err(unexpected)
             }
             other => Err(unexpected(&other)),
@@ -223,10 +237,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             };
 
             // Remember what the follower has, so that the next stream needs no probe.
-            let replies: BoxStream<'s, _> = Box::pin(replies.inspect(move |reply| {
-                if let Ok(Ok(upto)) = reply {
-                    self.matched = *upto;
+            let replies: BoxStream<'s, _> = Box::pin(replies.inspect(move |reply| match reply {
+                Ok(Ok(upto)) => self.matched = *upto,
+                Ok(Err(AppendError::Conflict { log_id, .. })) if Some(*log_id) <= self.matched => {
+                    self.record_rollback();
                 }
+                Ok(Err(_)) | Err(_) => {}
             }));
             Ok(replies)
         })
@@ -238,6 +254,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
         let request = convert::vote_request(&rpc);
+        self.shared.rollbacks.check_candidate(request.last).map_err(unreachable)?;
+
         let sent = self.shared.extras.time.now();
         match self.call(Request::Vote(request.clone()), DISK_WAIT_MAX).await? {
             Response::Vote(reply) => {
@@ -263,7 +281,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Err(unreachable("this replica no longer stands for election".into()));
         }
 
-        match self.call(Request::PreVote(convert::vote_request(&rpc)), self.shared.stall).await? {
+        let request = convert::vote_request(&rpc);
+        self.shared.rollbacks.check_candidate(request.last).map_err(unreachable)?;
+        match self.call(Request::PreVote(request), self.shared.stall).await? {
             Response::Vote(reply) => Ok(convert::raft_vote_reply(&reply)),
             other => Err(unexpected(&other)),
         }

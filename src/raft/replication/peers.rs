@@ -35,6 +35,9 @@ pub(crate) const PATH_PEERS: &str = "/peers";
 /// The timeout of a regular ping. It outlasts [`SILENCE_MAX`], so that a dead connection ends.
 const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.saturating_mul(2));
 
+/// For this long, a leader reports that a member has started with an older copy of its data.
+const ROLLBACK_REPORT_TIME: Duration = Duration::from_secs(10 * 60);
+
 /// The shared connections of this process, by the URL of the other node.
 static SHARED: ProcessLocal<Mutex<SmallMap<String, Weak<Caller>>>> =
     ProcessLocal::new(Mutex::default);
@@ -103,6 +106,11 @@ impl Peers {
         self.known.lock().get(&node)?.health.lock().clone()
     }
 
+    /// Whether a member has recently lacked entries that it had acknowledged to this replica.
+    pub(crate) fn was_rolled_back(&self, node: NodeId) -> bool {
+        self.known.lock().get(&node).is_some_and(|peer| peer.was_rolled_back())
+    }
+
     /// The greatest round-trip time to a member.
     pub(crate) fn distance(&self) -> Duration {
         let known = self.known.lock();
@@ -139,6 +147,8 @@ pub(crate) struct Peer {
     /// The term in which the member has voted for this replica, and the member's last entry then,
     /// if its log was a prefix of this replica's.
     pub(crate) prefix: Mutex<Option<(Term, LogId)>>,
+    /// When the member has last lacked an entry that it had acknowledged.
+    rolled_back_at: Mutex<Option<Instant>>,
 }
 
 /// A member that has responded to a [check](Peer::check).
@@ -173,7 +183,25 @@ impl Peer {
             health: Mutex::default(),
             has_returned: Notify::new(),
             prefix: Mutex::default(),
+            rolled_back_at: Mutex::default(),
         }
+    }
+
+    /// Records that the member lacks an entry that it has acknowledged.
+    pub(crate) fn record_rollback(&self) {
+        if !self.was_rolled_back() {
+            tracing::error!(
+                member = self.target.url,
+                "a member has lost entries that it had acknowledged, as after a start from an older \
+                 copy of its data; sending them again"
+            );
+        }
+        *self.rolled_back_at.lock() = Some(Instant::now());
+        *self.prefix.lock() = None;
+    }
+
+    fn was_rolled_back(&self) -> bool {
+        self.rolled_back_at.lock().is_some_and(|at| at.elapsed() < ROLLBACK_REPORT_TIME)
     }
 
     /// Sends a small request with a small reply over the standing connection.

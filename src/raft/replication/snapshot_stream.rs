@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use crate::metrics::Counter;
 use crate::raft::adapter::convert;
 use crate::raft::adapter::state_machine::{Raft, SnapshotData, on_disk};
+use crate::raft::replication::rollbacks::RollbackGuard;
 use crate::store::disk::OpenFile;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotFile, Snapshots};
 use crate::store::threads::on_thread;
@@ -143,6 +144,7 @@ async fn send_file(
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     snapshots: Snapshots,
+    rollbacks: Arc<RollbackGuard>,
     /// Held while a snapshot is received.
     receiving: tokio::sync::Mutex<()>,
     /// How long the leader may send nothing.
@@ -152,11 +154,11 @@ pub(crate) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(snapshots: Snapshots, stall: Duration) -> Self {
+    pub(crate) fn new(snapshots: Snapshots, rollbacks: Arc<RollbackGuard>, stall: Duration) -> Self {
         let timeout = stall.max(STALL_TIMEOUT);
         let receiving = tokio::sync::Mutex::default();
         let installed = Counter::default();
-        Self { snapshots, receiving, timeout, installed }
+        Self { snapshots, rollbacks, receiving, timeout, installed }
     }
 
     /// Whether a snapshot is being received or installed.
@@ -189,6 +191,9 @@ impl SnapshotReceiver {
     async fn install(&self, raft: &Raft, receiver: &mut FrameReceiver) -> io::Result<Vote> {
         let first = self.next(receiver).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         let header = from_frame::<SnapshotHeader>(&first)?;
+        let checked = self.rollbacks.check_leader(header.vote, header.last.into_iter());
+        checked.map_err(io::Error::other)?;
+
         tracing::info!(last = ?header.last, bytes = header.bytes, "receiving a snapshot");
         let file = self.receive_file(&header, receiver).await?;
 

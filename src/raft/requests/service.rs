@@ -91,6 +91,7 @@ impl Service for Replica {
                     self.storage.wal.clone(),
                     Arc::clone(&self.memory_budget),
                     heard,
+                    Arc::clone(&group.rollbacks),
                     (sender, receiver),
                 )
                 .await;
@@ -394,9 +395,22 @@ impl Replica {
         }
     }
 
-    async fn handle_vote(&self, request: &VoteRequest) -> Response {
+    /// Checks that this replica may vote for a candidate, before Raft applies its own rules.
+    fn check_candidate(&self, request: &VoteRequest) -> Result<(), String> {
         if !self.group.formation.lock().has_asked {
-            return Response::NotReady(NOT_ASKED.into());
+            return Err(NOT_ASKED.into());
+        }
+
+        // Raft's refusal of a shorter log also tells the candidate about a newer term.
+        if request.last < self.storage.wal.last() {
+            return Ok(());
+        }
+        self.group.rollbacks.check_candidate(request.last)
+    }
+
+    async fn handle_vote(&self, request: &VoteRequest) -> Response {
+        if let Err(reason) = self.check_candidate(request) {
+            return Response::NotReady(reason);
         }
 
         // The request of the successor may overtake the transfer.
@@ -414,8 +428,8 @@ impl Replica {
     }
 
     async fn handle_pre_vote(&self, request: &VoteRequest) -> Response {
-        if !self.group.formation.lock().has_asked {
-            return Response::NotReady(NOT_ASKED.into());
+        if let Err(reason) = self.check_candidate(request) {
+            return Response::NotReady(reason);
         }
         if self.group.leadership.stance_for(self.storage.wal.vote()).refuses_pre_votes {
             return Response::NotReady("it follows a leader".into());
@@ -432,6 +446,8 @@ impl Replica {
 
     /// Handles a heartbeat. Entries come through a stream instead.
     async fn handle_append(&self, append: Append) -> io::Result<Response> {
+        self.group.rollbacks.check_append(&append).map_err(io::Error::other)?;
+
         let mark = Mark::new(&append);
         let group_ms = append.group_ms;
         let archived = append.archived;

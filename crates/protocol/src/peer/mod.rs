@@ -456,6 +456,9 @@ pub struct Identity {
     pub keys: u64,
     /// The last entry that it has applied.
     pub applied: Option<Index>,
+    /// The same entry, with its term. 0.7.0 omits this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied_id: Option<LogId>,
     /// The zone of its machine (`--zone`).
     pub zone: Option<String>,
     /// The newest version of the protocol that it supports.

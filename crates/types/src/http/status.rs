@@ -48,6 +48,9 @@ pub struct MemberStatus {
     /// Whether it has recently stepped down as the leader, because its entries reached no majority.
     #[serde(default)]
     pub stalled: bool,
+    /// Whether it has recently lacked entries that it had acknowledged to the replying replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
 }
 
 /// Body of `GET /status` and `GET /stats` of a replica.
@@ -91,6 +94,10 @@ pub struct ReplicaStatus {
     /// The newest index at which another member's state differed from this replica's; `None` if all
     /// states that can be compared are equal.
     pub differs: Option<Index>,
+    /// The last entry that it has applied, if a leader lacks committed entries up to there. Then it
+    /// keeps its data, and follows no leader.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contradicted: Option<Index>,
     /// How often its process has violated an invariant, which is a bug; absent if it never has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invariant_violations: Option<u64>,

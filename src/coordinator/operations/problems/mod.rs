@@ -82,6 +82,8 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         for replica in &group.replicas {
             let url = &replica.url;
             add("lost-files", url, data_loss::lost_files(name, replica));
+            add("rolled-back", url, data_loss::rolled_back(group, replica));
+            add("contradicted", url, data_loss::contradicted(name, replica));
             add("differs", url, differs(name, replica));
             add("invariant", node_of(url), violated_invariant(replica));
             add("clock", url, clock(group, replica));
