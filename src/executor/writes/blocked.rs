@@ -44,7 +44,8 @@ const OVERHEAD_BYTES: usize = 512;
 /// The nodes that collect the results of parked commands. Their state changes outside of the
 /// executor, so that a long job delays no sign of life.
 pub(crate) trait Pollers: fmt::Debug + Send + Sync {
-    /// Whether a node was heard recently, and there is memory for another result for it.
+    /// Whether a node was heard recently, acknowledges its results in time, and there is memory
+    /// for another result for it.
     fn is_ready(&self, poller: PollerId) -> bool;
 
     /// Counts a result of this many bytes until the node has received it.

@@ -1,8 +1,12 @@
 //! The results of parked commands, until their coordinators have received them.
 //!
 //! A mailbox also says whether its node is *ready* for further results. It is not if it has been
-//! silent for [`SILENCE_MAX`], or if its mailbox is full. The executor asks before each pop, so a
-//! mailbox exceeds its capacity by at most one result.
+//! silent for [`SILENCE_MAX`], if it is late with the acknowledgement of a result, or if its mailbox
+//! is full. The executor asks before each pop, so a mailbox exceeds its capacity by at most one
+//! result, and a dead machine takes only the results of a few round trips.
+//!
+//! A node that is merely slow loses nothing by this. Its commands keep their places, and all of
+//! them are served again when its acknowledgement arrives.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,12 +23,18 @@ use sagedb_protocol::output::Output;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::kv::write_id::SessionWriteId;
+use sagedb_types::timeouts::distance;
 use tokio::sync::Notify;
 
 use crate::executor::Pollers;
 
 /// The commands of a node take nothing after this long without a sign of life.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// An acknowledgement is overdue after this many round trips. A result may have to wait for the
+/// next poll, so two are normal.
+const OVERDUE_ROUND_TRIPS: u32 = 4;
+/// The least such time, because a node's thread may have to wait for a processor.
+const OVERDUE_MIN: Duration = Duration::from_millis(15);
 /// A mailbox holds at most this fraction of `--max-memory`.
 const MEMORY_DIVISOR: u64 = 16;
 
@@ -45,12 +55,15 @@ struct Mailbox {
     id: MailboxId,
     /// The sequence number of the first of `results`. The poller has received all earlier results.
     first: u64,
-    results: VecDeque<Letter>,
+    /// Each with the time at which it was posted.
+    results: VecDeque<(Letter, Instant)>,
     /// The memory of the results, including those that are not committed yet.
     bytes: u64,
     has_results: Arc<Notify>,
     /// When the last request of its poller has arrived.
     heard: Instant,
+    /// How long its poller needs to acknowledge a result.
+    round_trip: Duration,
 }
 
 /// The result of one command.
@@ -65,6 +78,31 @@ pub(crate) struct Letter {
 impl Mailbox {
     fn is_silent(&self) -> bool {
         host::now() >= self.heard + SILENCE_MAX
+    }
+
+    fn is_overdue(&self) -> bool {
+        let Some((_, posted)) = self.results.front() else { return false };
+        host::now() >= *posted + OVERDUE_MIN.max(self.round_trip * OVERDUE_ROUND_TRIPS)
+    }
+
+    /// Drops the results before number `received`.
+    fn acknowledge(&mut self, received: u64) {
+        let mut newest = None;
+        while self.first < received
+            && let Some((letter, posted)) = self.results.pop_front()
+        {
+            self.first += 1;
+            // Its bytes may have been reserved in an earlier mailbox of the poller.
+            self.bytes = self.bytes.saturating_sub(letter.bytes);
+            newest = Some(posted);
+        }
+
+        // The estimate falls at once, but rises slowly, so that a pause or a large result doesn't
+        // count as distance.
+        if let Some(posted) = newest {
+            let most = (2 * self.round_trip).max(OVERDUE_MIN / OVERDUE_ROUND_TRIPS);
+            self.round_trip = most.min(host::now() - posted);
+        }
     }
 }
 
@@ -92,6 +130,7 @@ impl Mailboxes {
             bytes: 0,
             has_results: Arc::default(),
             heard: now,
+            round_trip: distance::farthest(),
         });
 
         // The executor has skipped the commands of a silent node, and must now try them again.
@@ -122,7 +161,7 @@ impl Mailboxes {
     /// Adds a result. Without a mailbox, the poller parks the command again, and gets it then.
     pub(crate) fn post(&self, poller: PollerId, letter: Letter) {
         if let Some(mailbox) = self.open.lock().get_mut(&poller) {
-            mailbox.results.push_back(letter);
+            mailbox.results.push_back((letter, host::now()));
             mailbox.has_results.notify_waiters();
         }
     }
@@ -134,27 +173,21 @@ impl Mailboxes {
         let mailbox = open.get_mut(&poll.poller)?;
 
         // Drop the acknowledged results. A count for an earlier mailbox acknowledges nothing.
-        let was_full = mailbox.bytes > self.capacity;
-        let received = match poll.received {
-            Some((id, count)) if id == mailbox.id => count,
-            _ => 0,
-        };
-        while mailbox.first < received
-            && let Some(letter) = mailbox.results.pop_front()
+        if let Some((id, received)) = poll.received
+            && id == mailbox.id
         {
-            mailbox.first += 1;
-            // Its bytes may have been reserved in an earlier mailbox of the poller.
-            mailbox.bytes = mailbox.bytes.saturating_sub(letter.bytes);
-        }
-        if was_full && mailbox.bytes <= self.capacity {
-            self.resumed.notify_one();
+            let was_behind = !self.keeps_up(mailbox);
+            mailbox.acknowledge(received);
+            if was_behind && self.keeps_up(mailbox) {
+                self.resumed.notify_one();
+            }
         }
 
         // The results stay here until a later poll acknowledges them, because the reply may be
         // lost.
         let mut results = Vec::new();
         let mut bytes = 0;
-        for letter in mailbox.results.iter().take(PIPELINE_UNITS_MAX) {
+        for (letter, _) in mailbox.results.iter().take(PIPELINE_UNITS_MAX) {
             bytes += letter.bytes;
             let fits = results.is_empty() || bytes <= knobs::POLL_BYTES.get() as u64;
             if !poll.collects || !fits {
@@ -165,11 +198,16 @@ impl Mailboxes {
         Some(Polled { mailbox: mailbox.id, first: mailbox.first, results })
     }
 
+    /// Whether a node has acknowledged enough of its results to get more.
+    fn keeps_up(&self, mailbox: &Mailbox) -> bool {
+        mailbox.bytes <= self.capacity && !mailbox.is_overdue()
+    }
+
     /// The outputs that wait for nodes which are polling.
     pub(crate) fn undelivered(&self) -> Vec<Output> {
         let mut outputs = Vec::new();
         for mailbox in self.open.lock().values().filter(|mailbox| !mailbox.is_silent()) {
-            let results = mailbox.results.iter().flat_map(|letter| &letter.result);
+            let results = mailbox.results.iter().flat_map(|(letter, _)| &letter.result);
             outputs.extend(results.map(|written| written.output.clone()));
         }
         outputs
@@ -191,7 +229,7 @@ impl Pollers for Mailboxes {
     fn is_ready(&self, poller: PollerId) -> bool {
         let open = self.open.lock();
         let Some(mailbox) = open.get(&poller) else { return false };
-        !mailbox.is_silent() && mailbox.bytes <= self.capacity && !self.is_draining.load(Relaxed)
+        !mailbox.is_silent() && self.keeps_up(mailbox) && !self.is_draining.load(Relaxed)
     }
 
     fn reserve(&self, poller: PollerId, bytes: u64) {
