@@ -51,7 +51,7 @@ use sagedb_types::key::Key;
 use sagedb_types::timeouts::{progress, slow_disks};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
-use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use crate::executor::throttle::Backlog;
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
@@ -76,6 +76,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
+/// The interval at which a new leader checks whether it has applied its first entry.
+const FIRST_ENTRY_POLL: Duration = Duration::from_millis(1);
 /// The task is idle after this many checks without work. One can fall between any two requests.
 const IDLE_TICKS: u32 = 2;
 
@@ -129,6 +131,8 @@ struct ExecutionTask {
     last_ticket: Ticket,
     /// Whether the tip has the keys. A replica can be elected while it loads a snapshot.
     is_loaded: bool,
+    /// Whether the tip has the first entry of this leader. Until then, every batch is rejected.
+    is_current: bool,
     /// The checks of timeouts since the last round with work.
     idle_ticks: u32,
 }
@@ -158,6 +162,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         must_retry_parked: false,
         last_ticket: Ticket::default(),
         is_loaded: true,
+        is_current: false,
         idle_ticks: 0,
         replica,
     };
@@ -382,6 +387,8 @@ impl ExecutionTask {
             }
         }
 
+        self.is_current = self.until_first_entry().await;
+
         // Start again from the applied state. Late results of a chain that has not been applied
         // completely must not affect the new chain.
         if chain.borrow_watched().state() != ChainState::Applied {
@@ -396,6 +403,22 @@ impl ExecutionTask {
         self.is_loaded = applied.unloaded.is_none();
         self.executor.rebase(applied);
         Ok(())
+    }
+
+    /// Waits until a new leader has applied its first entry, and returns whether it has. That can
+    /// take as long as its predecessor's lease.
+    ///
+    /// Meanwhile, the jobs stay in their queue, and so in order. If they were executed, their
+    /// batches would be rejected, and they would return to the queue in any order. A write that
+    /// its client has given up could then replace that client's next one.
+    async fn until_first_entry(&self) -> bool {
+        while !self.replica.knows_all_writes() && !planted::bug(Bug::IgnoreParent) {
+            if !self.has_quorum() {
+                return false;
+            }
+            sleep(FIRST_ENTRY_POLL).await;
+        }
+        true
     }
 
     /// Executes a job. Returns the job if it must wait.
@@ -414,7 +437,7 @@ impl ExecutionTask {
         }
 
         let group = &self.replica.group;
-        let executed = if !group.leads() || !self.is_loaded {
+        let executed = if !group.leads() || !self.is_loaded || !self.is_current {
             let leader = group.leader().filter(|leader| leader.node != group.me.node);
             self.executor.resign();
             self.answer_woken();
