@@ -40,8 +40,6 @@ use crate::backend::{CoordinatorApi, ReplicaApi};
 
 /// At most five refused requests are logged in this window.
 const REFUSALS_WINDOW: Duration = Duration::from_secs(1);
-/// The most characters of a URI that the log repeats.
-const URI_CHARS_MAX: usize = 512;
 
 /// The HTTP API of a replica, with the RPC endpoint for other processes of the cluster.
 pub fn replica_router<S: ReplicaApi, R: sagedb_rpc::Service>(
@@ -217,7 +215,7 @@ impl Routes {
 
                 let response = result.unwrap_or_else(|error| {
                     counters.failed(error.code());
-                    log_refusal(operation, &uri, &sender, &error);
+                    log_refusal(operation, &sender, &error);
                     refuse(error, access)
                 });
 
@@ -265,7 +263,8 @@ impl Routes {
     }
 }
 
-/// Logs a request if it was slow, or if requests are logged.
+/// Logs a request if it was slow, or if requests are logged. Only the debug log has the URI, because
+/// a key may be secret.
 fn log_request(
     operation: &ApiOperation,
     uri: &Uri,
@@ -279,23 +278,18 @@ fn log_request(
     tracing::debug!(target: logs::REQUESTS, operation = operation.id, %uri, user, from, status, ?took, "request");
 
     if let Some(left_out) = SLOW.admit(took) {
-        let uri = truncated(uri);
-        tracing::warn!(target: logs::REQUESTS, operation = operation.id, uri, user, from, status, ?took, left_out, "slow request");
+        tracing::warn!(target: logs::REQUESTS, operation = operation.id, user, from, status, ?took, left_out, "slow request");
     }
 }
 
-/// Logs an unauthorized request, subject to a rate limit.
-fn log_refusal(operation: &ApiOperation, uri: &Uri, sender: &RequestSender, error: &Error) {
+/// Logs an unauthorized request, subject to a rate limit. The text of the error may name a key.
+fn log_refusal(operation: &ApiOperation, sender: &RequestSender, error: &Error) {
     static LIMIT: Mutex<Limit> = Mutex::new(Limit::new(REFUSALS_WINDOW));
     if matches!(error, Error::NotAllowed(NotAllowed::Login | NotAllowed::Forbidden { .. }))
         && let Some(left_out) = LIMIT.lock().admit(host::now())
     {
         let user = sender.user.as_ref().map(|user| &*user.name);
         let from = sender.from.map(display);
-        tracing::warn!(operation = operation.id, uri = truncated(uri), user, from, %error, left_out, "refused a request");
+        tracing::warn!(operation = operation.id, user, from, error = error.code(), left_out, "refused a request");
     }
-}
-
-fn truncated(uri: &Uri) -> String {
-    uri.to_string().chars().take(URI_CHARS_MAX).collect()
 }

@@ -75,21 +75,22 @@ impl Client {
             );
         }
 
-        // The log shows only the first key, because the other arguments may be secret.
+        // Any argument may be secret, such as the key `session:TOKEN`. Only the debug log shows the
+        // first key.
         let key = || {
             let key = command.and_then(|command| command.keys_of(args).next())?;
             Some(display(key[..key.len().min(KEY_BYTES_MAX)].escape_ascii()))
         };
         tracing::debug!(target: REQUESTS, %operation, key = key(), user, from, status, ?took, "request");
         if let Some(left_out) = SLOW.admit(took) {
-            tracing::warn!(target: REQUESTS, %operation, key = key(), user, from, status, ?took, left_out, "slow request");
+            tracing::warn!(target: REQUESTS, %operation, user, from, status, ?took, left_out, "slow request");
         }
 
         if let Some(error) = error
             && matches!(code, Some(Code::Unauthorized | Code::Forbidden))
             && let Some(left_out) = REFUSED.lock().admit(host::now())
         {
-            tracing::warn!(%operation, key = key(), user, from, %error, left_out, "refused a request");
+            tracing::warn!(%operation, user, from, %error, left_out, "refused a request");
         }
     }
 }
