@@ -1,9 +1,11 @@
 //! The place of an archive: a prefix in an S3 bucket, or a directory. Requests are retried with
 //! backoff. Errors never contain credentials.
 
+use std::fs::Permissions;
 use std::future::ready;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::ErrorKind::NotFound;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -36,6 +38,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the store may send nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const LIST_RETRIES: usize = 8;
+const SET_GROUP_ID: u32 = 0o2000;
 /// A shorter value is a placeholder, and would be found within words.
 const SECRET_BYTES_MIN: usize = 4;
 const SECRET_VARIABLES: [&str; 3] =
@@ -162,13 +165,16 @@ impl ClusterArchive {
         let key = self.bucket.key.clone();
         let object = on_thread(move || envelope::seal(&path, &content, key.as_deref())).await??;
 
+        // The library creates files that all users can read, so their folder must be private first.
+        self.in_directory(self.cluster.to_string(), create_private_folder).await?;
+
         let store =
             if object.len() < LARGE_BYTES { &self.bucket.store } else { &self.bucket.uploads };
         let limit = RETRY_TIMEOUT + SILENCE_MAX + slowest(object.len());
         let stored =
             timeout(limit, store.put_opts(&location, object.into(), PutMode::Create.into()));
         match stored.await.context("the store has not answered an upload")? {
-            Ok(_) => Ok(()),
+            Ok(_) => self.in_directory(self.path(name), restrict_modes).await,
             // An earlier attempt has succeeded, or is still in progress. Names determine contents.
             Err(object_store::Error::AlreadyExists { .. }) => self.get(name).await.map(drop),
             Err(error) => {
@@ -180,6 +186,17 @@ impl ClusterArchive {
                 Err(error)
             }
         }
+    }
+
+    /// If the store is a directory, calls `change` with its root and with a path in it.
+    async fn in_directory(
+        &self,
+        path: String,
+        change: fn(&std::path::Path, &std::path::Path) -> io::Result<()>,
+    ) -> anyhow::Result<()> {
+        let Some(root) = self.bucket.directory.clone() else { return Ok(()) };
+        let path = root.join(path);
+        on_thread(move || change(&root, &path).with_context(|| path.display().to_string())).await?
     }
 
     /// From now on, keeps what it downloads in a temporary file, if it can create one.
@@ -281,6 +298,32 @@ impl ClusterArchive {
         }
         Ok(())
     }
+}
+
+fn create_private_folder(root: &std::path::Path, folder: &std::path::Path) -> io::Result<()> {
+    if !folder.exists() {
+        fs::create_dir_all(folder)?;
+        fs::File::open(root)?.sync_all()?;
+    }
+    restrict_modes(root, folder)
+}
+
+/// Takes the rights of other users from `path`, and from its folders below `root`. The group keeps
+/// its rights if `root` has the set-group-ID bit, which marks a directory that the group shares.
+fn restrict_modes(root: &std::path::Path, path: &std::path::Path) -> io::Result<()> {
+    let is_shared = fs::metadata(root)?.permissions().mode() & SET_GROUP_ID != 0;
+    let others = if is_shared { 0o007 } else { 0o077 };
+
+    for path in path.ancestors().take_while(|path| *path != root) {
+        let mode = fs::metadata(path)?.permissions().mode();
+        // Some network file systems have no modes, and only the owner can change one.
+        if mode & others != 0
+            && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & !others))
+        {
+            tracing::debug!(path = %path.display(), %error, "could not restrict a mode");
+        }
+    }
+    Ok(())
 }
 
 fn parse(meta: &ObjectMeta) -> Option<ArchiveObject> {
