@@ -23,8 +23,7 @@ use rustls::client::{
     ResolvesClientCert, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor,
     verify_server_name,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
@@ -34,7 +33,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
-use sagedb_client::tls::{authorities, certificates, provider, without_resumption};
+use sagedb_client::tls::{authorities, certificates, private_key, provider, without_resumption};
 use sagedb_types::http::{CertificateKind, CertificateStatus};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
@@ -146,7 +145,7 @@ pub fn for_other_systems(
         .with_root_certificates(authority.map_or_else(of_system, authorities)?);
 
     let Some((cert, path)) = identity else { return Ok(builder.with_no_client_auth()) };
-    let key = PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::new(path, error))?;
+    let key = private_key(path)?;
     builder
         .with_client_auth_cert(certificates(cert)?, key)
         .map_err(|error| TlsError::new(path, error))
@@ -332,8 +331,7 @@ impl Credentials {
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
         let server_verifier = server_verifier.build().map_err(unusable)?;
 
-        let key = PrivateKeyDer::from_pem_file(&files.key);
-        let key = key.map_err(|error| TlsError::new(&files.key, error))?;
+        let key = private_key(&files.key)?;
         let chain = certificates(&files.cert)?;
         // Other processes check the certificate in the same way.
         let now = UnixTime::now();
@@ -374,7 +372,7 @@ fn read_public(
     key: &Path,
     verifier: &dyn ClientCertVerifier,
 ) -> Result<(Arc<CertifiedKey>, Option<UnixTime>), TlsError> {
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| TlsError::new(key, error))?;
+    let private = private_key(key)?;
     let public = CertifiedKey::from_der(certificates(cert)?, private, &provider());
     let public = public.map_err(|error| TlsError::new(cert, error))?;
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{self, kx_group};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 /// A file can't be used.
@@ -23,6 +23,15 @@ impl TlsError {
     /// An error in the file at `path`.
     pub fn new(path: &Path, reason: impl Display) -> Self {
         Self { path: path.to_owned(), reason: explain(reason.to_string()) }
+    }
+
+    /// The library's own message would quote the file, which may have a private key.
+    fn in_pem(path: &Path, error: &pem::Error) -> Self {
+        match error {
+            pem::Error::Io(error) => Self::new(path, error),
+            pem::Error::NoItemsFound => Self::new(path, "there is no unencrypted private key in it"),
+            _ => Self::new(path, "this is not valid PEM; has the file lost its line breaks?"),
+        }
     }
 }
 
@@ -75,11 +84,16 @@ pub fn without_resumption(mut client: ClientConfig) -> ClientConfig {
 /// Reads the certificates of a PEM file. Fails if it has none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let certificates: Vec<_> = read.map_err(|error| TlsError::new(path, error))?;
+    let certificates: Vec<_> = read.map_err(|error| TlsError::in_pem(path, &error))?;
     if certificates.is_empty() {
         return Err(TlsError::new(path, "there is no certificate in it"));
     }
     Ok(certificates)
+}
+
+/// Reads the first private key of a PEM file.
+pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::in_pem(path, &error))
 }
 
 /// Reads the certificate authorities of a PEM file.

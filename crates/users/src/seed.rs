@@ -114,11 +114,14 @@ pub(super) fn parse(text: &str) -> Result<UserTable, String> {
     }
 
     let mut table = UserTable::parse("")?;
-    for user in serde_json::from_str::<Vec<LegacyUser>>(text).map_err(|error| error.to_string())? {
+    // serde's own message would quote the value.
+    let users: Vec<LegacyUser> = serde_json::from_str(text)
+        .map_err(|error| format!("line {}: expected a JSON list of users", error.line()))?;
+    for user in users {
         let mut rules = rules(&user.grants);
         rules.extend(user.token_hashes.iter().map(|hash| format!("#{hash}")));
         rules.push("on".into());
-        table.set(&user.name, &rules).map_err(|reason| format!("user {}: {reason}", user.name))?;
+        table.set_from_file(&user.name, &rules)?;
     }
     Ok(table)
 }

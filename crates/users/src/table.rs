@@ -59,7 +59,7 @@ impl UserTable {
                 }
                 [comment, ..] if comment.starts_with('#') => Ok(()),
                 ["user", name, ..] if table.get(name).is_some() => Err("a duplicate user".into()),
-                ["user", name, rules @ ..] => table.set(name, rules),
+                ["user", name, rules @ ..] => table.set_from_file(name, rules),
                 _ => Err("expected `user NAME RULE...`".into()),
             };
             parsed.map_err(|reason| format!("line {number}: {reason}"))?;
@@ -136,6 +136,23 @@ impl UserTable {
             self.overridden = None;
         }
         Ok(())
+    }
+
+    /// As [`Self::set`], but the error quotes no rule: an invalid one may be a part of a password.
+    pub fn set_from_file(&mut self, name: &str, rules: &[impl AsRef<[u8]>]) -> Result<(), String> {
+        self.set(name, rules).map_err(|error| {
+            if !error.contains(" modifier '") && !error.contains(" starting at '") {
+                return error;
+            }
+            let reason = error.rsplit_once("': ").filter(|_| error.starts_with("Error in"));
+            let reason = reason.map_or("Unmatched parenthesis", |(_, reason)| reason);
+            format!("user {name} has an invalid rule: {reason}")
+        })
+    }
+
+    /// Whether a client without credentials lacks any right.
+    pub fn restricts_clients(&self) -> bool {
+        self.anonymous().is_none_or(|login| login.user().is_some())
     }
 
     /// `ACL DELUSER`. Returns whether the user existed.

@@ -73,7 +73,9 @@ impl CertArgs {
         let key = dir.join("ca.key");
         let authority = if key.exists() {
             let text = fs::read_to_string(&key).with_context(|| key.display().to_string())?;
-            KeyPair::from_pem(&text).with_context(|| key.display().to_string())?
+            // The library's own message would quote the file.
+            let pair = KeyPair::from_pem(&text).ok();
+            pair.with_context(|| format!("{} is not a private key in PEM", key.display()))?
         } else {
             let pair = new_key()?;
             create(&key, &pair.serialize_pem(), OWNER)?;
