@@ -17,6 +17,8 @@ pub(super) struct Directive {
     /// In lower case, and without dashes before it.
     pub(super) name: String,
     pub(super) values: Vec<String>,
+    /// The number of the line; `None` for a flag.
+    pub(super) line: Option<usize>,
 }
 
 /// The directives of the file, if the first argument names one, and then those of the flags.
@@ -75,15 +77,24 @@ fn read_file(file: impl Read) -> anyhow::Result<Vec<Directive>> {
     file.read_to_end(&mut text).context("can't read the configuration file")?;
     ensure!(file.limit() > 0, "the configuration file exceeds {} MiB", FILE_BYTES_MAX >> 20);
 
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
     let mut directives = Vec::new();
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
         let line = line.trim_ascii();
-        if !line.is_empty() && !line.starts_with(b"#") {
-            // The error doesn't show the line, which may have a password.
-            directives.push(parse(line).with_context(|| {
-                format!("line {number} of the configuration has unbalanced quotes or invalid UTF-8")
-            })?);
+        // Otherwise a comment at the beginning of such a file would hide all directives.
+        ensure!(
+            !line.contains(&b'\r'),
+            "line {number} of the configuration has a carriage return; end lines with LF or CRLF"
+        );
+        if line.is_empty() || line.starts_with(b"#") {
+            continue;
         }
+
+        // The error doesn't show the line, which may have a password.
+        let directive = parse(line).with_context(|| {
+            format!("line {number} of the configuration has unbalanced quotes or invalid UTF-8")
+        })?;
+        directives.push(Directive { line: Some(number), ..directive });
     }
     Ok(directives)
 }
@@ -91,5 +102,5 @@ fn read_file(file: impl Read) -> anyhow::Result<Vec<Directive>> {
 fn parse(line: &[u8]) -> Option<Directive> {
     let mut args = split_inline(line)?.into_iter().map(|arg| String::from_utf8(arg.into()).ok());
     let name = args.next()??.to_ascii_lowercase();
-    Some(Directive { name, values: args.collect::<Option<_>>()? })
+    Some(Directive { name, values: args.collect::<Option<_>>()?, line: None })
 }

@@ -76,6 +76,7 @@ const TABLE: &[(&str, Meaning)] = &[
 
 /// Each of these directives adds to the earlier ones of its name.
 const REPEATABLE: [&str; 2] = ["user", "loadmodule"];
+const SHUTDOWN_MODES: [&str; 7] = ["default", "save", "nosave", "now", "force", "safe", "failover"];
 /// The files of the Redis modules whose commands are built in.
 const MODULES: [&str; 3] = ["rejson.so", "redisearch.so", "rediscompat.so"];
 
@@ -124,16 +125,22 @@ pub(super) struct Translation {
 
 /// Looks up each directive. The error names all that are refused.
 pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translation> {
-    // The last directive of a name counts, so a flag overrides the file.
+    // The last directive of a name counts, so a flag overrides the file. But the form of each is
+    // checked, because its line may have swallowed the next one.
+    let mut refused = Vec::new();
     let mut last = BTreeMap::new();
-    for (at, Directive { name, values }) in directives.into_iter().enumerate() {
-        let occurrence = REPEATABLE.contains(&&*name).then_some(at);
-        last.insert((name, occurrence), values);
+    for (at, directive) in directives.into_iter().enumerate() {
+        match check_form(&directive) {
+            Ok(meaning) => {
+                let occurrence = REPEATABLE.contains(&&*directive.name).then_some(at);
+                last.insert((directive.name, occurrence), (meaning, directive.values));
+            }
+            Err(reason) => refused.push(format!("{}: {reason}", describe(&directive))),
+        }
     }
 
     let mut translation = Translation::default();
-    let mut refused = Vec::new();
-    for ((name, _), mut values) in last {
+    for ((name, _), (meaning, mut values)) in last {
         if let [value] = &mut values[..]
             && let Some(used) = nearest(&name, &value.to_ascii_lowercase())
         {
@@ -145,10 +152,8 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
             *value = used;
         }
 
-        if let Err(reason) = translation.add(name.clone(), &values) {
-            // `--requirepass=secret` is a common mistake, and the log must not have its value.
-            let shown = name.split_inclusive('=').next().unwrap_or_default();
-            refused.push(format!("--{shown}: {reason}"));
+        if let Err(reason) = translation.add(name.clone(), meaning, &values) {
+            refused.push(format!("--{name}: {reason}"));
         }
     }
     ensure!(refused.is_empty(), "{}", refused.join("; "));
@@ -163,10 +168,50 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
     Ok(translation)
 }
 
+/// Names a directive in an error. An unknown word of a file may be a password, and so may the end of
+/// `--requirepass=secret`, which is a common mistake.
+fn describe(Directive { name, line, .. }: &Directive) -> String {
+    let shown = name.split_inclusive('=').next().unwrap_or_default();
+    match line {
+        Some(line) if meaning_of(name).is_none() => format!("line {line} of the configuration"),
+        Some(_) | None => format!("--{shown}"),
+    }
+}
+
+/// Checks that a directive is known, and has as many values as Redis requires.
+fn check_form(Directive { name, values, .. }: &Directive) -> anyhow::Result<Meaning> {
+    ensure!(!name.contains('='), "write a space between the name and the value");
+    let meaning = meaning_of(name).context("SageDB has no such option, so remove it")?;
+
+    // In `--appendonly $UNSET --requirepass secret`, the password must not be ignored.
+    let words: Vec<&str> = values.iter().flat_map(|value| value.split_whitespace()).collect();
+    let is_ignored = matches!(meaning, Persistence | Tuning | Tls(_));
+    ensure!(!is_ignored || !words.iter().any(|word| word.starts_with("--")), "its value is missing");
+
+    let are_numbers = |words: &[&str]| words.iter().all(|word| word.parse::<f64>().is_ok());
+    let (is_valid, expected) = match name.as_str() {
+        _ if matches!(meaning, Refused(_)) => return Ok(meaning),
+        "user" | "loadmodule" | "bind" => return Ok(meaning),
+        "save" => (words.len().is_multiple_of(2) && are_numbers(&words), "pairs of numbers"),
+        "oom-score-adj-values" => (words.len() == 3 && are_numbers(&words), "three numbers"),
+        "latency-tracking-info-percentiles" => (are_numbers(&words), "numbers"),
+        "client-output-buffer-limit" => {
+            let is_limit = |limit: &[&str]| limit.len() == 4 && are_numbers(&limit[3..]);
+            (!words.is_empty() && words.chunks(4).all(is_limit), "a class and three limits")
+        }
+        "shutdown-on-sigint" | "shutdown-on-sigterm" => {
+            let is_mode = |word: &&str| SHUTDOWN_MODES.contains(&&*word.to_ascii_lowercase());
+            (!words.is_empty() && words.iter().all(is_mode), "modes such as save or now")
+        }
+        _ => return text(values).map(|_| meaning),
+    };
+    ensure!(is_valid, "expected {expected}");
+    Ok(meaning)
+}
+
 impl Translation {
-    fn add(&mut self, name: String, values: &[String]) -> anyhow::Result<()> {
-        ensure!(!name.contains('='), "write a space between the name and the value");
-        match meaning_of(&name).context("SageDB has no such option, so remove it")? {
+    fn add(&mut self, name: String, meaning: Meaning, values: &[String]) -> anyhow::Result<()> {
+        match meaning {
             Flag(flag, convert) => _ = self.flags.insert(flag, convert(values)?),
             Other(convert) => _ = self.other.insert(name, convert(values)?),
             Number { min } => {
@@ -177,15 +222,11 @@ impl Translation {
             User => {
                 let [user, rules @ ..] = values else { bail!("expected a name and rules") };
                 ensure!(self.users.get(user).is_none(), "{user} is defined twice");
-                self.users.set(user, rules).map_err(|reason| anyhow!(reason))?;
+                self.users.set_from_file(user, rules).map_err(|reason| anyhow!(reason))?;
             }
             Refused(advice) => bail!(advice),
             Only(value) => {
                 ensure!(text(values)?.eq_ignore_ascii_case(value), "only {value:?} is supported");
-            }
-            // In `--appendonly $UNSET --requirepass secret`, the password must not be ignored.
-            Persistence | Tuning | Tls(_) if values.iter().any(|value| value.starts_with("--")) => {
-                bail!("its value is missing");
             }
             Tls(is_met) => {
                 if !is_met(&values.join(" ").to_ascii_lowercase()) {
