@@ -25,7 +25,7 @@ use sagedb_base::planted;
 use sagedb_base::{panics, program};
 use sagedb_cli::command_line::CommandLine;
 use sagedb_cli::output::{Format, complain, usage_line};
-use sagedb_cli::{ClientCommand, LeaderMove, RingCommand};
+use sagedb_cli::{ClientCommand, LeaderMove, RingCommand, hidden_arguments};
 use sagedb_types::http::ReplicaStatus;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -162,7 +162,11 @@ pub fn run() -> ExitCode {
     exit_on_panic();
     keyspace::invariants::report_to(sagedb_base::invariants::violated);
 
-    let line = CommandLine::new(Cli::command());
+    let hidden = hidden_arguments::hide();
+    let mut line = CommandLine::new(Cli::command());
+    if let Err(error) = hidden {
+        line.ignored.insert(format!("the process list shows a password in the arguments: {error}"));
+    }
     logs::set_json(line.logs_json());
     let cli = match line.parse().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,

@@ -20,6 +20,7 @@ use sagedb_base::planted;
 
 use crate::args::TOKEN;
 use crate::help;
+use crate::hidden_arguments::{self, HIDDEN_ARGUMENTS};
 use crate::keys::lock::LOCK_VERSION;
 use crate::output::Format;
 
@@ -29,6 +30,9 @@ const REPLACE_DATA: [(&str, &str); 2] = [("put", "file"), ("del", "prefix")];
 
 /// The commands that run a server.
 const SERVERS: [&str; 5] = ["dev", "node", "redis-server", "shard", "coordinator"];
+
+/// The variable with the default of `protected-mode`, which the container image sets to `no`.
+pub const PROTECTED_MODE: &str = "SAGE_PROTECTED_MODE";
 
 /// How to pass data that looks like a flag.
 const HINT: &str = "write -- before a key or value that begins with a dash";
@@ -44,7 +48,7 @@ pub struct CommandLine {
 impl CommandLine {
     /// Takes the arguments and the environment of this process, for the definitions in `command`.
     pub fn new(command: Command) -> Self {
-        let mut line = Self { args: env::args_os().collect(), command, ignored: BTreeSet::new() };
+        let mut line = Self { args: hidden_arguments::all(), command, ignored: BTreeSet::new() };
         let mut ignored = line.variables_without_effect();
         line.command = without_unusable_variables(line.command, &mut ignored);
 
@@ -289,6 +293,7 @@ fn unknown_variables(command: &Command) -> BTreeSet<String> {
     let known: BTreeSet<String> = flags
         .map(variable_of)
         .chain([planted::VARIABLE, "SAGE_VERIFY", TOKEN, LOCK_VERSION].map(Into::into))
+        .chain([PROTECTED_MODE, HIDDEN_ARGUMENTS].map(Into::into))
         .collect();
 
     // Kubernetes describes each service in variables: SAGE_SERVICE_HOST, SAGE_PORT_4000_TCP_ADDR.

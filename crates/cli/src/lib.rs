@@ -8,6 +8,7 @@ mod admin;
 pub mod args;
 pub mod command_line;
 pub mod help;
+pub mod hidden_arguments;
 mod keys;
 pub mod output;
 pub mod progress;

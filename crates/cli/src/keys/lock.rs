@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::RemoteArgs;
 use crate::keys::process_tree::ProcessTree;
+use crate::hidden_arguments::HIDDEN_ARGUMENTS;
 use crate::output::{complain, end_progress, escaped, show_progress};
 use crate::signals::is_ignored;
 
@@ -133,7 +134,7 @@ impl LockArgs {
     fn spawn(&self, version: Version) -> anyhow::Result<ProcessTree> {
         let (program, args) = self.command.split_first().context("no command")?;
         let mut command = Command::new(program);
-        command.args(args).env(LOCK_VERSION, version.to_string());
+        command.args(args).env(LOCK_VERSION, version.to_string()).env_remove(HIDDEN_ARGUMENTS);
         ProcessTree::spawn(&mut command).with_context(|| program.display().to_string())
     }
 
