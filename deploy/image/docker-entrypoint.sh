@@ -48,6 +48,8 @@ default_data=/data
 if [ "${1:-}" = redis-server ]; then
     [ "$PWD" != / ] || cd /data
     default_data=$PWD
+    # As in Redis's image, the container's published ports decide who can connect.
+    export SAGE_PROTECTED_MODE=${SAGE_PROTECTED_MODE:-no}
     [ ! -f "${2:-}" ] || config=$2
     # The images of Valkey and Redis Stack take flags from these, often the password.
     read -rd '' -a more <<<"${VALKEY_EXTRA_FLAGS:-} ${REDIS_ARGS:-}" || true

@@ -101,6 +101,11 @@ pub(super) fn invalid(name: &str, reason: impl Into<String>) -> Error {
     Error::InvalidParameter { name, reason: reason.into() }
 }
 
+/// The response to a request that the server refuses before any router sees it.
+pub(crate) fn refuse_client(error: Error, method: &Method) -> Response {
+    refuse(error, RequestAccess::of(method))
+}
+
 /// The response to a process that requests the RPC protocol without a certificate.
 pub(crate) fn refuse_unauthenticated() -> Response {
     let error = "only processes with a certificate of the cluster's authority may connect here; \

@@ -31,7 +31,7 @@ mod state;
 
 pub(crate) use body::drain_unread_body;
 pub(crate) use cross_origin::{AllowedOrigin, Page};
-pub(crate) use error::{challenge_peer, refuse_unauthenticated};
+pub(crate) use error::{challenge_peer, refuse_client, refuse_unauthenticated};
 pub use handlers::upgrade::Rpc;
 pub use routes::{coordinator_router, replica_router};
 pub(crate) use routes::{peers_router, refusing_router};

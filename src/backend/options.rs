@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use sagedb_base::limits::{SCANS_IN_FLIGHT_MAX, VALUE_BYTES_DEFAULT};
 use sagedb_users::Users;
@@ -31,6 +32,8 @@ pub struct Options {
     pub base: String,
     /// The users and their rights. By default, access is unrestricted.
     pub users: Arc<Users>,
+    /// Redis's `protected-mode`.
+    pub is_protected: Arc<AtomicBool>,
     /// What the router counts.
     pub counters: RouterCounters,
     /// The slow Redis commands.
@@ -101,6 +104,7 @@ impl Default for Options {
             server: Arc::new(()),
             base: String::new(),
             users: Arc::default(),
+            is_protected: Arc::default(),
             counters: RouterCounters::default(),
             slow_log: SlowLog::default(),
             parameters: BTreeMap::new(),

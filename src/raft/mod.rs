@@ -36,7 +36,7 @@ pub(crate) use open::environment::ReplicaEnv;
 pub(crate) use open::environment::ReplicaFiles;
 pub(crate) use open::loading::OpenError;
 pub(crate) use replica::metrics::CorruptFile;
-pub(crate) use replica::options::ReplicaOptions;
+pub(crate) use replica::options::{PeerAuthentication, ReplicaOptions};
 pub(crate) use replica::siblings::{NodeClients, Siblings};
 #[cfg(test)]
 pub(crate) use replica::simulation::Inspection;

@@ -1,8 +1,8 @@
 //! Which clients and which peers a server admits when it starts.
 //!
 //! The protocol between processes bypasses all users. So a server whose flags require a password
-//! also authenticates its peers: by TLS, or by a secret. Only flags decide that. If a password that
-//! is set at runtime did, one command could split the cluster.
+//! also authenticates its peers: by TLS, or by a secret. [`guard`](super::guard) has the rules for
+//! a password that is set at runtime.
 
 use std::fs::File;
 use std::io::Read;
@@ -23,7 +23,7 @@ const SECRET_BYTES_MAX: usize = 4096;
 
 /// The secret of servers that have no peers in other processes. They still connect to themselves,
 /// and those of `sage dev` to each other.
-static PROCESS_SECRET: LazyLock<PeerSecret> = LazyLock::new(PeerSecret::random);
+pub(super) static PROCESS_SECRET: LazyLock<PeerSecret> = LazyLock::new(PeerSecret::random);
 
 /// The credentials on the command line.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +43,8 @@ pub(crate) struct AccessOptions {
     pub(crate) allowed_origins: Vec<AllowedOrigin>,
     /// Whether the server can never have peers. It refuses them then, also without a password.
     pub(crate) is_alone: bool,
+    /// Whether the server starts in [protected mode](super::guard).
+    pub(crate) is_protected: bool,
 }
 
 impl AccessOptions {

@@ -7,6 +7,7 @@
 mod access;
 mod connections;
 mod contact;
+mod guard;
 mod hosted;
 mod http;
 mod listener;
@@ -21,12 +22,12 @@ mod statistics;
 mod traffic;
 mod unsent;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -36,10 +37,11 @@ use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
 use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
-use sagedb_rpc::{Dialer, PeerGate};
+use sagedb_rpc::{Dialer, PeerGate, PeerSecret};
 use sagedb_types::http::DATA_OPENING;
 use sagedb_types::http::telemetry::ClusterEventKind;
-use sagedb_types::url::path_of;
+use sagedb_types::url::{node_of, path_of};
+use sagedb_users::Users;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -50,8 +52,10 @@ use crate::coordinator::{Coordinator, LocalReplica};
 use crate::raft::{PATH_PEERS, Replica, Siblings, memory_for_cursors};
 use crate::resp::{self, RespServer};
 use crate::search::ClusterSearch;
+use crate::server::access::PROCESS_SECRET;
 use crate::server::connections::ConnectionLimiter;
 use crate::server::contact::Contacts;
+use crate::server::guard::{LoneServer, PeerPolicy, ProtectedMode};
 use crate::server::hosted::Hosted;
 use crate::server::http::HttpServer;
 use crate::server::listener::BoundPort;
@@ -211,27 +215,26 @@ pub(crate) struct RunningServer {
 }
 
 impl RunningServer {
-    /// Binds the port, and starts everything in the background.
-    pub(crate) fn start(options: ServerOptions) -> anyhow::Result<Self> {
+    /// Binds the port, and starts everything in the background. `own_urls` are those of all replicas
+    /// in this process.
+    fn start(options: ServerOptions, own_urls: &BTreeSet<String>) -> anyhow::Result<Self> {
         let users = Arc::new(options.access.read_users()?);
-        let secret = options.access.read_secret(&users.table(), options.tls.is_some())?;
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());
-        let gate = |secret| Arc::new(PeerGate::new(secret, first_replica.as_deref()));
-        let peer_gate = secret.clone().map(gate);
-
-        let listener = BoundPort::bind(&options)?;
-        let traffic = Traffic { peer_gate, ..traffic_of(&options, &listener) };
-        let stopping = CancellationToken::new();
-        let site = Site::default();
-        let other_ports = bind_other_ports(&options, &listener, &site)?;
-        let main_port = listener.socket.local_addr()?.port();
-        let needs_slots = options.replicas.iter().any(|replica| replica.cluster_port.is_some());
 
         // Each replica gets a slot, through which the coordinator calls it once it is open.
         let urls = options.replicas.iter().map(|replica| replica.url.clone());
         let slot = |url| (url, Arc::new(Mutex::new(Err(DATA_OPENING.to_owned()))));
         let slots: BTreeMap<String, LocalReplica> = urls.map(slot).collect();
         let meters = slots.keys().map(|url| (url.clone(), LoadMeter::default()));
+
+        let (policy, secret) = peer_access(&options, own_urls, &users, &slots)?;
+        let listener = BoundPort::bind(&options)?;
+        let traffic = traffic_of(&options, &listener, &users, policy, secret.clone());
+        let stopping = CancellationToken::new();
+        let site = Site::default();
+        let other_ports = bind_other_ports(&options, &listener, &site)?;
+        let main_port = listener.socket.local_addr()?.port();
+        let needs_slots = options.replicas.iter().any(|replica| replica.cluster_port.is_some());
 
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref(), secret),
@@ -242,6 +245,7 @@ impl RunningServer {
                 server: Arc::new(traffic.clone()),
                 unsent: traffic.unsent.clone(),
                 users: Arc::clone(&users),
+                is_protected: Arc::clone(&traffic.protected_mode.is_on),
                 parameters: options.parameters,
                 save_path: options.save_path,
                 load_meters: Arc::new(meters.collect()),
@@ -273,6 +277,7 @@ impl RunningServer {
             );
             let coordinator = Arc::new(coordinator);
             users.set_store(Arc::<Coordinator>::downgrade(&coordinator));
+            traffic.peer_policy.set_coordinator(&coordinator);
 
             let mut api = port.api.clone();
             api.search = Some(start_search(&coordinator, &options.replicas, &stopping));
@@ -299,7 +304,7 @@ impl RunningServer {
             let replica = ReplicaOptions {
                 tls: listener.tls.clone(),
                 users: Some(Arc::clone(&users)),
-                authenticates_peers: listener.tls.is_some() || traffic.peer_gate.is_some(),
+                peer_authentication: Some(Arc::<PeerPolicy>::downgrade(&traffic.peer_policy)),
                 telemetry: telemetry.clone(),
                 ..replica
             };
@@ -394,10 +399,53 @@ impl RunningServer {
     }
 }
 
+/// Whether a server authenticates its peers, and with which secret.
+fn peer_access(
+    options: &ServerOptions,
+    own_urls: &BTreeSet<String>,
+    users: &Arc<Users>,
+    slots: &BTreeMap<String, LocalReplica>,
+) -> anyhow::Result<(PeerPolicy, Option<PeerSecret>)> {
+    let secret = options.access.read_secret(&users.table(), options.tls.is_some())?;
+    if secret.is_some() || options.tls.is_some() {
+        return Ok((PeerPolicy::Always, secret));
+    }
+
+    let is_own = |url: &String| own_urls.iter().any(|own| node_of(own) == node_of(url));
+    let is_lone = !slots.is_empty()
+        && options.replicas.iter().flat_map(|replica| &replica.peers).all(is_own)
+        && options.coordinator.as_ref().is_some_and(|own| own.shards.iter().all(is_own));
+    if !is_lone {
+        return Ok((PeerPolicy::Never, None));
+    }
+
+    let server = LoneServer {
+        users: Arc::clone(users),
+        own_urls: own_urls.clone(),
+        replicas: slots.values().cloned().collect(),
+        coordinator: OnceLock::new(),
+    };
+    Ok((PeerPolicy::WhileAlone(server), Some(PROCESS_SECRET.clone().optional())))
+}
+
 /// The traffic of a server that has just bound its port, with its limits.
-fn traffic_of(options: &ServerOptions, listener: &BoundPort) -> Traffic {
-    let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
+fn traffic_of(
+    options: &ServerOptions,
+    listener: &BoundPort,
+    users: &Arc<Users>,
+    peer_policy: PeerPolicy,
+    secret: Option<PeerSecret>,
+) -> Traffic {
+    let first_replica = options.replicas.first();
+    let max_memory = first_replica.and_then(|replica| replica.max_memory);
+    let url = first_replica.map(|replica| replica.url.as_str());
     Traffic {
+        peer_gate: secret.map(|secret| Arc::new(PeerGate::new(secret, url))),
+        peer_policy: Arc::new(peer_policy),
+        protected_mode: ProtectedMode {
+            is_on: Arc::new(options.access.is_protected.into()),
+            users: Arc::clone(users),
+        },
         unsent: backend::OutputBuffers::within(max_memory),
         idle_timeout: options.idle_timeout,
         tls: listener.tls.clone(),
@@ -459,8 +507,10 @@ pub(crate) async fn run(
     let hand_over = ready.is_none();
     let mut stop = pin!(stop_requested(hand_over)?);
 
-    let mut servers =
-        servers.into_iter().map(RunningServer::start).collect::<Result<Vec<_>, _>>()?;
+    let replicas = servers.iter().flat_map(|server| &server.replicas);
+    let own_urls = replicas.map(|replica| replica.url.clone()).collect();
+    let started = servers.into_iter().map(|options| RunningServer::start(options, &own_urls));
+    let mut servers = started.collect::<Result<Vec<_>, _>>()?;
     let main_ports = servers.iter().filter_map(|server| server.redis.clone()).collect();
     let _script_host = resp::host_scripts(main_ports);
     let _waiting = ready.map(|ready| {

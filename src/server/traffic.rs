@@ -18,7 +18,9 @@ use tokio_util::task::TaskTracker;
 use crate::api::AllowedOrigin;
 use crate::backend::OutputBuffers;
 use crate::metrics::{Counter, Measured, MetricsReport};
+use crate::raft::PeerAuthentication;
 use crate::server::connections::{ConnectionLimiter, ConnectionState};
+use crate::server::guard::{PeerPolicy, ProtectedMode};
 use crate::server::refusal::PortRefusal;
 
 /// The traffic of one server. Clones share it.
@@ -39,8 +41,17 @@ pub(super) struct Traffic {
     pub(super) tls: Option<Tls>,
     /// The origins whose web pages may call the API.
     pub(super) allowed_origins: Arc<[AllowedOrigin]>,
-    /// Set if peers must prove a secret.
+    /// Set if peers may have to prove a secret.
     pub(super) peer_gate: Option<Arc<PeerGate>>,
+    pub(super) peer_policy: Arc<PeerPolicy>,
+    pub(super) protected_mode: ProtectedMode,
+}
+
+impl Traffic {
+    /// The gate that a peer must pass now.
+    pub(super) fn closed_gate(&self) -> Option<&PeerGate> {
+        self.peer_gate.as_deref().filter(|_| self.peer_policy.authenticates_peers())
+    }
 }
 
 impl Measured for Traffic {

@@ -1,7 +1,7 @@
 //! The settings of a replica.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sagedb_base::limits::{
@@ -16,6 +16,12 @@ use crate::raft::leadership::timing::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
 use crate::telemetry::Telemetry;
 
+/// How a process admits its peers.
+pub(crate) trait PeerAuthentication: Send + Sync {
+    /// Whether the process requires a certificate or a secret of them now.
+    fn authenticates_peers(&self) -> bool;
+}
+
 /// The settings of a replica.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaOptions {
@@ -28,8 +34,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) tls: Option<Tls>,
     /// The users of the process, for the status.
     pub(crate) users: Option<Arc<Users>>,
-    /// Whether the process requires a certificate or a secret of its peers, for the status.
-    pub(crate) authenticates_peers: bool,
+    /// For the status.
+    pub(crate) peer_authentication: Option<Weak<dyn PeerAuthentication>>,
     /// The telemetry of the process, which gets the group's events while this replica leads.
     pub(crate) telemetry: Telemetry,
     /// The URL at which others reach the replica.
@@ -109,7 +115,7 @@ impl Default for ReplicaOptions {
             marker: None,
             tls: None,
             users: None,
-            authenticates_peers: false,
+            peer_authentication: None,
             telemetry: Telemetry::default(),
             url: String::new(),
             moved: false,

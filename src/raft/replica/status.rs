@@ -332,11 +332,11 @@ impl Replica {
 
     fn access_status(&self) -> Option<AccessStatus> {
         let users = self.options.users.as_ref().filter(|users| users.is_loaded())?;
-        let anonymous = users.table().anonymous();
+        let peers = self.options.peer_authentication.as_ref()?.upgrade()?;
         Some(AccessStatus {
             has_requirepass: users.has_startup_password(),
-            authenticates_clients: anonymous.is_none_or(|login| login.user().is_some()),
-            authenticates_peers: self.options.authenticates_peers,
+            authenticates_clients: users.table().restricts_clients(),
+            authenticates_peers: peers.authenticates_peers(),
         })
     }
 

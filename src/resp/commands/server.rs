@@ -35,6 +35,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 const EVENTS_INTERVAL: Duration = Duration::from_millis(100);
 /// The parameters of one node that can be set.
 const DENIAL_ENTRIES: &str = "acllog-max-len";
+const PROTECTED_MODE: &str = "protected-mode";
 const SLOW_MICROS: &str = "slowlog-log-slower-than";
 const SLOW_ENTRIES: &str = "slowlog-max-len";
 const TRACKED_KEYS: &str = "tracking-table-max-keys";
@@ -64,6 +65,7 @@ const PARAMETERS: &[(&str, &str)] = &[
 struct ConfigChanges<'a> {
     cluster: SettingChanges,
     password: Option<&'a [u8]>,
+    is_protected: Option<bool>,
     numbers: Vec<(&'a AtomicI64, i64)>,
 }
 
@@ -138,16 +140,15 @@ impl Client {
         let cluster = settings::names().map(|name| (name, cluster.get(name)));
         let constants = PARAMETERS.iter().map(|(name, value)| (*name, (*value).to_owned()));
 
+        let yes_or_no = |is_on| if is_on { "yes" } else { "no" }.to_owned();
         let variables = [
+            (PROTECTED_MODE, yes_or_no(server.options.is_protected.load(Relaxed))),
             (SLOW_MICROS, server.activity.slow_micros.load(Relaxed).to_string()),
             (SLOW_ENTRIES, server.activity.slow_entries.load(Relaxed).to_string()),
             (DENIAL_ENTRIES, denials::LOG_ENTRIES.load(Relaxed).to_string()),
             (TRACKED_KEYS, server.broker.tracking.keys_max.load(Relaxed).to_string()),
             ("availability-zone", server.node.advertising.options.zone.clone().unwrap_or_default()),
-            (
-                "cluster-enabled",
-                if self.about.endpoint.replica.is_some() { "yes" } else { "no" }.into(),
-            ),
+            ("cluster-enabled", yes_or_no(self.about.endpoint.replica.is_some())),
             ("maxclients", (server.options.statistics)().clients_max.to_string()),
             ("maxmemory", server.kv.memory(None).max.to_string()),
             ("proto-max-bulk-len", server.options.max_value_bytes.to_string()),
@@ -190,7 +191,7 @@ impl Client {
                 .add(&server, &current, &lower, value)
                 .map_err(|reason| failed(name, &reason))?;
         }
-        if changes.password.is_some() {
+        if changes.password.is_some() || changes.is_protected.is_some() {
             self.check_admin()?;
         }
 
@@ -205,6 +206,9 @@ impl Client {
                 // Give the other ports time to apply it before this client's next write.
                 sleep(2 * EVENTS_INTERVAL + distance::farthest()).await;
             }
+        }
+        if let Some(is_on) = changes.is_protected {
+            server.options.is_protected.store(is_on, Relaxed);
         }
         for (parameter, number) in changes.numbers {
             parameter.store(number, Relaxed);
@@ -279,6 +283,11 @@ impl<'a> ConfigChanges<'a> {
             SLOW_MICROS => add_number(&server.activity.slow_micros, -1, i64::MAX)?,
             SLOW_ENTRIES => add_number(&server.activity.slow_entries, 0, SLOW_ENTRIES_MAX)?,
             TRACKED_KEYS => add_number(&server.broker.tracking.keys_max, 0, i64::MAX)?,
+            PROTECTED_MODE => match &value.to_ascii_lowercase()[..] {
+                b"yes" => self.is_protected = Some(true),
+                b"no" => self.is_protected = Some(false),
+                _ => return Err("argument must be 'yes' or 'no'".into()),
+            },
             "requirepass" => self.password = Some(value),
             _ if settings::names().any(|setting| setting == name) => {
                 let value = settings::normalize(name, text()?)?;

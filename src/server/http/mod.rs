@@ -30,11 +30,13 @@ use sagedb_base::runtime::when_woken;
 use sagedb_base::socket::{KeepAlive, has_backlog};
 use sagedb_base::tls::Tls;
 use sagedb_rpc::{Transport, is_upgrade};
+use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::http::{
     PATH_DOCS, PATH_HEALTH, PATH_METRICS, PATH_OPENAPI, PATH_READY, PATH_RPC, PATH_STATS,
     PATH_STATUS, PATH_TARGETS,
 };
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -42,7 +44,7 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use self::delivery::{Deliveries, Observed};
-use crate::api::{AdmitClient, Page, challenge_peer, drain_unread_body, refuse_unauthenticated};
+use crate::api::{AdmitClient, Page, challenge_peer, drain_unread_body, refuse_client, refuse_unauthenticated};
 use crate::backend::ClientSocket;
 use crate::resp::{ClientEndpoint, RespServer};
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};
@@ -271,7 +273,7 @@ async fn serve(
     let socket = Observed { socket, deliveries: deliveries.clone() };
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&client));
-        let responding = respond(&site, &connection, kind, local, &traffic, request);
+        let responding = respond(&site, &connection, kind, addresses, &traffic, request);
         let mut response = while_present(&client, responding).await?;
         deliveries.take_from(&mut response);
         Ok::<_, Infallible>(response)
@@ -336,6 +338,9 @@ async fn serve_redis(
     connection: &ConnectionState,
     traffic: &Traffic,
 ) {
+    if let Err(error) = traffic.protected_mode.admit(endpoint.remote.ip()).await {
+        return Box::pin(deny_redis(socket, error)).await;
+    }
     let idle = traffic.draining.child_token();
 
     // Pinned here, because each async function that passes a future on would have a copy of it.
@@ -364,6 +369,18 @@ async fn serve_redis(
     if let Err(error) = ended {
         tracing::debug!(%error, "a Redis client's connection broke");
     }
+}
+
+/// Sends a Redis client the reason why protected mode refuses it, and closes the connection.
+async fn deny_redis(mut socket: impl Transport, error: Error) {
+    let code = if matches!(error, Error::NotAllowed(_)) { "DENIED" } else { "LOADING" };
+    let denying = async {
+        socket.write_all(format!("-{code} {error}\r\n").as_bytes()).await?;
+        socket.shutdown().await?;
+        // Closing a socket with unread bytes would reset the connection, and discard the reply.
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    timeout(OBSERVER_TIMEOUT, denying).await.ok();
 }
 
 /// Sets `TCP_NODELAY`, and TCP keep-alive to detect dead hosts on idle connections.
@@ -401,7 +418,7 @@ async fn respond(
     site: &Site,
     connection: &Arc<ConnectionState>,
     remote: RemoteKind,
-    local: SocketAddr,
+    [client, local]: [SocketAddr; 2],
     traffic: &Traffic,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -412,6 +429,7 @@ async fn respond(
     // The router acquires a client slot only after authentication. Peers have their own slots.
     let path = request.uri().path();
     let is_peer = path == PATH_RPC && is_upgrade(request.headers());
+    let is_probe = [PATH_HEALTH, PATH_READY].contains(&path);
     if !connection.is_client() && !is_peer {
         let admit = admit_client(Arc::clone(connection), OBSERVED.contains(&path));
         request.extensions_mut().insert(admit);
@@ -421,9 +439,14 @@ async fn respond(
     let is_local = remote == RemoteKind::Local && !is_peer;
     let mut response = if is_peer && remote == RemoteKind::Client {
         refuse_unauthenticated()
+    } else if !is_peer
+        && !is_probe
+        && let Err(error) = traffic.protected_mode.admit(client.ip()).await
+    {
+        refuse_client(error, request.method())
     } else if let Some(response) = page.intercept(&mut request, is_local) {
         response
-    } else if is_peer && let Some(gate) = &traffic.peer_gate {
+    } else if is_peer && let Some(gate) = traffic.closed_gate() {
         match gate.admit(request.headers(), local) {
             Ok(proof) => {
                 let mut response = Service::call(&mut router, request).await?;

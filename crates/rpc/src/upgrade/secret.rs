@@ -46,12 +46,16 @@ const HEADER_BYTES_MAX: usize = 1024;
 
 /// The secret of the processes of one cluster. Its `Debug` output hides it.
 #[derive(Clone, Debug)]
-pub struct PeerSecret(hmac::Key);
+pub struct PeerSecret {
+    key: hmac::Key,
+    /// Whether a dialer refuses a server that doesn't ask for the secret.
+    pub(super) is_required: bool,
+}
 
 impl PeerSecret {
     /// The secret that consists of these bytes.
     pub fn new(secret: &[u8]) -> Self {
-        Self(hmac::Key::new(HMAC_SHA256, secret))
+        Self { key: hmac::Key::new(HMAC_SHA256, secret), is_required: true }
     }
 
     /// A secret that no other process has.
@@ -59,14 +63,20 @@ impl PeerSecret {
         Self::new(&random_bytes())
     }
 
+    /// This secret for a dialer that also accepts servers without one.
+    #[must_use]
+    pub fn optional(self) -> Self {
+        Self { is_required: false, ..self }
+    }
+
     fn sign(&self, role: &str, text: &str) -> String {
-        BASE64_URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, format!("{role} {text}").as_bytes()))
+        BASE64_URL_SAFE_NO_PAD.encode(hmac::sign(&self.key, format!("{role} {text}").as_bytes()))
     }
 
     /// Compares in constant time.
     fn has_signed(&self, role: &str, text: &str, signature: &str) -> bool {
         let Ok(signature) = BASE64_URL_SAFE_NO_PAD.decode(signature) else { return false };
-        hmac::verify(&self.0, format!("{role} {text}").as_bytes(), &signature).is_ok()
+        hmac::verify(&self.key, format!("{role} {text}").as_bytes(), &signature).is_ok()
     }
 }
 

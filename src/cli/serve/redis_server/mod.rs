@@ -9,7 +9,7 @@ mod other_images;
 mod table;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::env;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use anyhow::{anyhow, ensure};
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use sagedb_base::{logs, program};
-use sagedb_cli::command_line::without_unusable_variables;
+use sagedb_cli::command_line::{PROTECTED_MODE, without_unusable_variables};
 use sagedb_users::{DEFAULT_USER, seed};
 
 use self::other_images::Start;
@@ -32,7 +32,8 @@ const MEMORY_BYTES_ADVISED: u64 = 512 * 1024 * 1024;
 
 /// Run one durable node with redis-server's flags
 ///
-/// It listens on port 6379 of all addresses, and keeps its data in the current directory. Flags
+/// It listens on port 6379 of all addresses, and keeps its data in the current directory. Without a
+/// password, it serves only this machine, unless --protected-mode is no. Flags
 /// with a counterpart apply. Those that only tune get the nearest behaviour, with a warning, and
 /// all others are refused. The variables of `sage node` apply too.
 #[derive(Args, Debug)]
@@ -63,7 +64,7 @@ impl RedisServerArgs {
     }
 
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
-        let Self { mut node, mut translation, has_file } = self;
+        let Self { node, mut translation, has_file } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");
         let has_tls = node.server.scheme() == "https://";
         ensure!(
@@ -76,11 +77,10 @@ impl RedisServerArgs {
 
         let access = with_users(node.server.access()?, &translation)?;
         let has_password = access.requires_password();
-        let is_protected = translation.other.get("protected-mode").is_some_and(|on| on == "yes");
-        if is_protected && !has_password {
-            tracing::warn!("protected mode without a password: listening only on 127.0.0.1");
-            node.server.listen = Some(Ipv4Addr::LOCALHOST.into());
-        }
+        let is_protected = match translation.other.get("protected-mode") {
+            Some(given) => given == "yes",
+            None => env::var_os(PROTECTED_MODE).is_none_or(|default| default != "no"),
+        };
 
         other_images::check(&Start {
             data: &node.replica.data,
@@ -89,14 +89,17 @@ impl RedisServerArgs {
             has_password,
             has_acl_file: access.acl_file.is_some() || access.users.is_some(),
             has_tls,
-            is_loopback: node.server.listen.is_some_and(|address| address.is_loopback()),
+            is_loopback: node.server.listen.is_some_and(|address| address.is_loopback())
+                || (is_protected && !has_password),
             port: node.port,
         })?;
         redis_files::check_volume(&node.replica.data, &translation.persistence)?;
 
         let file_name = take_file_name(&mut translation)?;
         warn_of_differences(&translation);
-        if !is_protected && !has_password {
+        if is_protected && !has_password {
+            tracing::info!("protected mode: until a password is set, only this machine is served");
+        } else if !has_password {
             tracing::warn!(
                 "no password: unless one was set at runtime, every client that reaches this port \
                  can read and write; set --requirepass"
@@ -108,7 +111,7 @@ impl RedisServerArgs {
             Some(number.unsigned_abs())
         };
         let mut options = ServerOptions {
-            access: AccessOptions { is_alone: true, ..access },
+            access: AccessOptions { is_alone: true, is_protected, ..access },
             // Unlike `sage node --insecure`, keep the guard against DNS rebinding.
             any_host: false,
             clients_max: positive("maxclients").and_then(|max| usize::try_from(max).ok()),
