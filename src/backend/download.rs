@@ -84,6 +84,7 @@ pub(crate) fn header_of(groups: &[GroupBackup]) -> BackupHeader {
         rules: groups.first().map(|group| group.start.rules.clone()).unwrap_or_default(),
         users: Vec::new(),
         users_lost: false,
+        needs_password: false,
         settings: SettingValues::new(),
         catalog: String::new(),
         left_out: Vec::new(),

@@ -87,6 +87,6 @@ fn of_write(write: &Write) -> Needs {
         Write::Touch { .. } => TOUCH,
         Write::Add { .. } => ADD,
         Write::AddScore { .. } => ADD_SCORE,
-        Write::Restore { .. } => RESTORE,
+        Write::Restore { .. } | Write::RestorePage { .. } => RESTORE,
     }
 }

@@ -34,6 +34,7 @@ use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::topology::Topology;
+use sagedb_users::UserTable;
 
 use crate::offline::cut::{GroupCut, LeftOut, move_back};
 use crate::offline::history::{GroupHistory, Progress, replay};
@@ -305,6 +306,8 @@ impl RecoveredCluster {
             rules: rules.unwrap_or_default().to_vec(),
             users: users.map(Into::into).collect(),
             users_lost: self.lacks_metadata(),
+            needs_password: self.users.version > 0
+                && UserTable::parse(&self.users.text).is_ok_and(|users| users.restricts_clients()),
             settings: Settings { metadata, ..Settings::default() }.stored(),
             catalog: String::new(),
             left_out: BackupHeader::left_out_of(span, true),

@@ -70,17 +70,29 @@ impl Client {
 
     /// Writes up to 1000 lines of a backup. Safe to retry.
     pub async fn restore(&self, lines: Bytes, merge: Merge) -> Result<RestoredBody, ClientError> {
+        self.restore_from(None, lines, merge).await
+    }
+
+    /// As [`Self::restore`]. The pages of a collection are joined only with those of the same `source`,
+    /// which identifies the backup. A source needs protocol 7.
+    pub async fn restore_from(
+        &self,
+        source: Option<u64>,
+        lines: Bytes,
+        merge: Merge,
+    ) -> Result<RestoredBody, ClientError> {
         let (name, value) = match merge {
             Merge::Cluster => ("merge", "cluster".into()),
             Merge::File => ("merge", "file".into()),
             Merge::Newest => ("merge", "newest".into()),
             Merge::Lost(moving) => ("move", moving.to_string()),
         };
-        let request = HttpRequest {
+        let mut request = HttpRequest {
             method: Method::POST,
             body: Some(Value::bytes(lines)),
             ..HttpRequest::get(PATH_RESTORE, [(name, &*value)])
         };
+        request.query.extend(source.map(|source| ("source", source.to_string())));
         self.send(request).await?.body()
     }
 }

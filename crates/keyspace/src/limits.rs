@@ -25,3 +25,7 @@ pub const REPLY_BYTES_MAX: usize = WRITE_BYTES_MAX;
 pub const EFFECT_OVERHEAD_BYTES: usize = 64;
 /// The most effects of one request.
 pub const EFFECTS_MAX: usize = WRITE_BYTES_MAX / EFFECT_OVERHEAD_BYTES;
+
+/// Only a restore, a repair or a replacement raises a version floor this high. From then on, every
+/// write continues above the floor.
+pub const RECOVERED_VERSION_MIN: u64 = 1 << 50;

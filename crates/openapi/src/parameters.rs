@@ -69,6 +69,8 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
         "consistency": [one_of(&["linearizable", "stale"]), "How fresh the read must be."],
         "merge": [one_of(&["cluster", "file", "newest"]),
             "Which value counts: the cluster's, the body's, or the one written last."],
+        "source": [text("[0-9]{1,19}"),
+            "A number that identifies the backup, so that concurrent restores don't mix their pages."],
         "move": [text("g[0-9a-f]{16}:[0-9]{1,18}"),
             "Only for `sage ring replace`: the lines are keys of a lost shard, in this move."],
         "limit": [{"type": "integer", "minimum": 1, "maximum": SCAN_LIMIT_MAX,

@@ -19,6 +19,7 @@ use std::ops::RangeInclusive;
 
 use keyspace::collections::{Collection, Kind, PageBounds};
 use keyspace::encoding::bounded::bounded;
+use keyspace::limits::RECOVERED_VERSION_MIN;
 use keyspace::redis::names;
 use sagedb_base::limits::{
     CLOCK_OFFSET_MS_MAX, OPEN_TXNS_MAX, RESTORED_VERSION_MAX, VALUE_BYTES_MAX, VERSION_MAX,
@@ -52,6 +53,20 @@ pub const OTHER_KEYS: &str = "other keys";
 /// usually not in milliseconds.
 const FOREIGN_TIMES: RangeInclusive<TimestampMs> = 978_307_200_000..=253_402_300_799_999;
 
+/// More versions than a group can issue unseen: half a year of a million writes per second.
+const VERSION_GAP: Version = 1 << 44;
+
+/// The version floor after a restore, a repair or a replacement, which may have lost writes.
+///
+/// No one knows the versions that those writes had. But a group issues less than one version per
+/// microsecond, so the date in microseconds is above all of them, also after an earlier recovery from
+/// the same source. `highest` is the highest known version, in case that the clock is behind.
+pub fn version_base(now: TimestampMs, highest: Version) -> Version {
+    let by_date = now.saturating_mul(1000).max(RECOVERED_VERSION_MIN);
+    let base = if highest < by_date { by_date } else { highest.saturating_add(VERSION_GAP) };
+    base.min(VERSION_MAX - VERSION_GAP)
+}
+
 /// The first line of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupHeader {
@@ -73,6 +88,9 @@ pub struct BackupHeader {
     /// refuses a cluster that needs no password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub users_lost: bool,
+    /// Whether the source has restricted clients without a password, by its users or by a flag.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_password: bool,
     /// The stored cluster settings, on the same condition as the users.
     #[serde(default, skip_serializing_if = "SettingValues::is_empty")]
     pub settings: SettingValues,
@@ -94,6 +112,20 @@ impl BackupHeader {
             (false, _) => &["users", "settings", OTHER_KEYS],
         };
         names.iter().map(ToString::to_string).collect()
+    }
+
+    /// The highest version of any key that was deleted before the backup.
+    pub fn version_floor(&self) -> Version {
+        self.groups.iter().map(|group| group.version_floor).max().unwrap_or_default()
+    }
+
+    /// Makes a restore of this header give new keys higher versions than `floor`.
+    pub fn raise_version_floor(&mut self, floor: Version) {
+        // The header of an RDB file has no group.
+        if self.groups.is_empty() {
+            self.groups.push(GroupState::default());
+        }
+        self.groups[0].version_floor = self.groups[0].version_floor.max(floor);
     }
 
     /// Parses the first line of a backup.
@@ -119,7 +151,7 @@ impl CatalogLine {
 }
 
 /// The state of one group in a backup.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupState {
     /// The group's name.
     pub name: String,

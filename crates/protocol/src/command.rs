@@ -21,7 +21,7 @@ use sagedb_types::item::Version;
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::txn::{Op, Txn};
-use sagedb_types::kv::write::{KeyWrite, Merge, MoveId, Restored, Write};
+use sagedb_types::kv::write::{KeyWrite, Merge, MoveId, Restored};
 use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Topology};
 use serde::{Deserialize, Serialize};
@@ -246,20 +246,16 @@ impl ClientWrite {
     pub fn restored(&self) -> impl Iterator<Item = &Restored> {
         let ops = if let Self::Txn(Txn::Batch { ops }) = self { &ops[..] } else { &[] };
         ops.iter().filter_map(|op| match op {
-            Op::Write { write: Write::Restore { restored, .. }, .. } => Some(&**restored),
-            Op::Write { .. } | Op::Get { .. } | Op::Top { .. } => None,
+            Op::Write { write, .. } => Some(write.restored()?.0),
+            Op::Get { .. } | Op::Top { .. } => None,
         })
     }
 
     /// The move that it belongs to, if it restores the keys of a lost group.
     pub fn restore_move(&self) -> Option<MoveId> {
         let Self::Txn(Txn::Batch { ops }) = self else { return None };
-        match ops.first()? {
-            Op::Write { write: Write::Restore { merge: Merge::Lost(moving), .. }, .. } => {
-                Some(*moving)
-            }
-            Op::Write { .. } | Op::Get { .. } | Op::Top { .. } => None,
-        }
+        let Op::Write { write, .. } = ops.first()? else { return None };
+        if let (_, Merge::Lost(moving)) = write.restored()? { Some(moving) } else { None }
     }
 
     /// Deletes as many keys of a span as one entry may.

@@ -103,7 +103,7 @@ impl KvRequest {
                     Write::Put { .. } => "putValue",
                     Write::Delete => "deleteValue",
                     Write::Touch { .. } => "touchValue",
-                    Write::Restore { .. } => "restore",
+                    Write::Restore { .. } | Write::RestorePage { .. } => "restore",
                     Write::Add { .. } | Write::AddScore { .. } => "addToCounter",
                 },
                 ClientWrite::Txn(Txn::Batch { .. }) => "batch",

@@ -12,9 +12,10 @@ use sagedb_base::limits::{
     PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
 use sagedb_migrate::backup::catalog_within;
-use sagedb_protocol::backup::{BackupHeader, CatalogLine, GroupState, parse_line, parse_position};
+use sagedb_protocol::backup::{BackupHeader, CatalogLine, GroupState, parse_line, parse_position, version_base};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::settings::SettingValues;
+use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, WriteOutcome};
 use sagedb_types::http::{CONTENT_LINES, RestoredBody};
@@ -85,8 +86,14 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
         if !sees_indexes {
             left_out.push("search indexes".into());
         }
-        let header =
-            BackupHeader { users: user_lines, settings, catalog, left_out, ..header_of(&groups) };
+        let header = BackupHeader {
+            users: user_lines,
+            needs_password: users.table().restricts_clients(),
+            settings,
+            catalog,
+            left_out,
+            ..header_of(&groups)
+        };
         let file = BackupDownload::new(groups, header, stopping, permit);
         Body::from_stream(try_unfold(file, BackupDownload::next).take_until(revoked))
     };
@@ -94,12 +101,6 @@ pub(crate) async fn backup(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     let mut response = plain(StatusCode::OK, CONTENT_LINES, body);
     set_index(response.headers_mut(), &at);
     Ok(response)
-}
-
-/// The highest version of any key that was deleted before a backup with this header.
-fn versions_of(header: &BackupHeader) -> Version {
-    let floors = header.groups.iter().map(|group| group.version_floor);
-    floors.max().unwrap_or_default().min(RESTORED_VERSION_MAX)
 }
 
 /// The lines of a request.
@@ -123,7 +124,7 @@ impl RestoreRequest {
 }
 
 /// Parses lines of a backup into one write for each line with a key. The footer is ignored.
-fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
+fn parse(lines: &[u8], merge: Merge, source: Option<u64>, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
     let mut parsed = RestoreRequest { ops: Vec::new(), versions: None, catalog: String::new() };
     let invalid = |error: serde_json::Error| Error::InvalidJson(error.to_string());
     let mut start = 0;
@@ -134,7 +135,7 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRe
         let is_header = line.starts_with(br#"{"format":"#);
         if is_header {
             let header = BackupHeader::parse(line).map_err(invalid)?;
-            parsed.versions = Some(versions_of(&header));
+            parsed.versions = Some(header.version_floor());
             parsed.add_catalog(header.catalog)?;
         } else if line.starts_with(br#"{"catalog":"#) {
             parsed.add_catalog(CatalogLine::parse(line).map_err(invalid)?.catalog)?;
@@ -144,7 +145,11 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRe
                 let in_key = in_key.unwrap_or_default();
                 Error::BadRequest(format!("line {}{in_key}: {error}", number + 1))
             })?;
-            let write = Write::Restore { restored: Box::new(restored), merge };
+            let restored = Box::new(restored);
+            let write = match source.filter(|_| restored.page.is_some()) {
+                Some(source) => Write::RestorePage { restored, merge, source },
+                None => Write::Restore { restored, merge },
+            };
             parsed.ops.push(Op::write(key, write));
         }
 
@@ -162,8 +167,8 @@ fn parse(lines: &[u8], merge: Merge, max_value_bytes: usize) -> Result<RestoreRe
 
 /// Whether an operation restores a whole value, or the last page of one.
 fn ends_key(op: &Op) -> bool {
-    let Op::Write { write: Write::Restore { restored, .. }, .. } = op else { return true };
-    restored.page.is_none_or(PageBounds::is_last)
+    let Op::Write { write, .. } = op else { return true };
+    write.restored().and_then(|(restored, _)| restored.page).is_none_or(PageBounds::is_last)
 }
 
 /// Adds to an error what the request has already written, if anything.
@@ -179,6 +184,8 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     api.check_scope(call.request.headers())?;
 
     let merge = call.query.merge()?;
+    let is_merge = call.query.has("merge") || call.query.has("move");
+    let source = call.query.number("source")?;
     let deadline = call.query.deadline;
     let _permit = acquire(&api.requests, 1)?;
 
@@ -189,7 +196,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     let deadline =
         if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
 
-    let RestoreRequest { ops, versions, catalog } = parse(&read.data, merge, max_value_bytes)?;
+    let RestoreRequest { ops, versions, catalog } = parse(&read.data, merge, source, max_value_bytes)?;
     let kv = api.allow(|user| {
         // The header raises the versions of all keys, and a move replaces a shard.
         if versions.is_some() || matches!(merge, Merge::Lost(_)) {
@@ -247,7 +254,12 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     }
 
     // This comes last, because it would raise the versions of the restored keys, too.
-    if let Some(raise) = versions.filter(|floor| *floor > 0).map(ClientWrite::RaiseVersions) {
+    let floor = match versions {
+        Some(floor) if !is_merge => version_base(SystemClock.now_ms(), floor),
+        floor => floor.unwrap_or_default(),
+    };
+    if floor > 0 {
+        let raise = ClientWrite::RaiseVersions(floor.min(RESTORED_VERSION_MAX));
         log_change("many keys", &raise);
         let raised = ask(deadline, |deadline| kv.write_all(raise, deadline)).await;
         raised.map_err(|error| with_progress(&restored, &catalog, error))?;

@@ -14,6 +14,7 @@ use sagedb_cli::transfer::replace::Replacer;
 use sagedb_protocol::backup::OTHER_KEYS;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::clock::TimestampMs;
+use sagedb_protocol::backup::BackupHeader;
 use sagedb_types::http::replace::{EndedTxn, KeyRanges, LostShard, ReplacePlan, SourceFacts};
 use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::ranges::{difference, intersection};
@@ -270,9 +271,8 @@ impl Source {
         match self {
             Self::Nothing => SourceFacts::default(),
             Self::File(file) => {
-                let groups = file.content.header.iter().flat_map(|header| &header.groups);
-                let floors = groups.map(|group| group.version_floor);
-                let highest_version = floors.fold(file.content.highest_version, u64::max);
+                let floor = file.content.header.as_ref().map_or(0, BackupHeader::version_floor);
+                let highest_version = floor.max(file.content.highest_version);
                 SourceFacts { highest_version, ..SourceFacts::default() }
             }
             Self::Recovered(selection) => {

@@ -7,7 +7,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use sagedb_cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use sagedb_cli::transfer::backup::{CheckedSource, NO_KEY_SELECTED, Saved};
-use sagedb_cli::transfer::restore::Restore;
+use sagedb_cli::transfer::restore::{Restore, UsersChoice};
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write::Merge;
@@ -64,7 +64,11 @@ pub(crate) struct RestoreArgs {
     /// Restore the users, too, in place of those with the same names
     #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
     with_users: bool,
-    /// Restore the stored cluster settings, too, before the keys
+    /// Leave out the users, even if the source needed a password and the cluster needs none
+    #[arg(long, conflicts_with_all = ["to", "with_users"])]
+    without_users: bool,
+    /// Restore all stored cluster settings, before the keys. Otherwise only redeliver-keys is
+    /// restored, and only without --merge
     #[arg(long, conflicts_with_all = ["to", "prefix", "db"])]
     with_settings: bool,
     /// Leave out the search indexes. Otherwise a different index of the same name is an error
@@ -114,7 +118,11 @@ impl RestoreArgs {
             remote: &self.remote,
             prefix,
             merge: self.merge,
-            with_users: self.with_users,
+            users: match (self.with_users, self.without_users) {
+                (true, _) => UsersChoice::Restore,
+                (false, true) => UsersChoice::LeaveOut,
+                (false, false) => UsersChoice::Undecided,
+            },
             with_settings: self.with_settings,
             without_indexes: self.without_indexes,
         };

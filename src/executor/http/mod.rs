@@ -105,7 +105,11 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
                     let result = attempt(db, |db| match op {
                         // A page that fails may have recorded why, so its effects are kept.
                         Op::Write { key, write: Write::Restore { restored, merge } } => {
-                            let result = restore(db, key, restored, *merge)?;
+                            let result = restore(db, key, restored, *merge, 0)?;
+                            Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
+                        }
+                        Op::Write { key, write: Write::RestorePage { restored, merge, source } } => {
+                            let result = restore(db, key, restored, *merge, *source)?;
                             Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
                         }
                         op => operation(db, op, &mut read_budget),
@@ -250,7 +254,8 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
                 ..written(version, held_expiry.unwrap_or(Expiry::NEVER))
             }
         }
-        Write::Restore { restored, merge } => restore(db, key, restored, *merge)??,
+        Write::Restore { restored, merge } => restore(db, key, restored, *merge, 0)??,
+        Write::RestorePage { restored, merge, source } => restore(db, key, restored, *merge, *source)??,
     })
 }
 

@@ -40,12 +40,13 @@ const STAGING_TTL_MS: u64 = 10 * 60 * 1000;
 type Restoration = Result<Result<KeyWritten, OpError>, CommandError>;
 
 /// Restores a value or a page, unless the key's current value wins the merge. An identical value
-/// stays, so that restoring a line is idempotent.
+/// stays, so that restoring a line is idempotent. `source` identifies the backup, or is 0.
 pub(super) fn restore(
     db: &mut Keyspace<'_>,
     key: &Key,
     restored: &Restored,
     merge: Merge,
+    source: u64,
 ) -> Restoration {
     let dates = db.context.dates;
     let ttl = restored.ttl_ms.map(|ttl_ms| Expiry::after(db.now(), ttl_ms));
@@ -60,7 +61,7 @@ pub(super) fn restore(
     // An expired value replaces nothing (rule 3).
     if item.is_expired(db.now()) {
         if restored.page.is_some() {
-            for staging in &staging_keys(db, key) {
+            for staging in &staging_keys(db, key, source) {
                 db.unstage(staging)?;
             }
         }
@@ -70,7 +71,7 @@ pub(super) fn restore(
     let result = match (restored.page, value.as_collection(), CollectionId::of(restored)) {
         (None, ..) => restore_whole(db, key, item, merge)?,
         (Some(bounds), Some(elements), Some(id)) => {
-            let [collected, progress] = staging_keys(db, key);
+            let [collected, progress] = staging_keys(db, key, source);
             Page { key, item, elements, bounds, id, merge, collected, progress }.restore(db)?
         }
         (Some(_), ..) => Err(OpError::WrongType),
@@ -413,10 +414,12 @@ impl Page<'_> {
     }
 }
 
-/// The two staging keys of a key: one for the pages, and one for the [`Progress`].
-fn staging_keys(db: &Keyspace<'_>, key: &Key) -> [Key; 2] {
+/// The two staging keys of a key: one for the pages, and one for the [`Progress`]. Each source has its
+/// own, so that concurrent restores can't mix their pages.
+fn staging_keys(db: &Keyspace<'_>, key: &Key, source: u64) -> [Key; 2] {
     let hash = sha256(key.as_bytes());
     let id = u128::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default());
+    let id = id ^ (u128::from(source) << u64::BITS);
     [id & !1, id | 1].map(|id| db.staging_key(key, id))
 }
 

@@ -11,6 +11,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sagedb_protocol::backup::version_base;
+use sagedb_protocol::command::{Action, Batch, BatchId, Commit, RaftCommand};
+use sagedb_protocol::log::{Entry, Payload};
+use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::ids::{Index, LogId, NodeId};
 
 use crate::store::apply::apply;
@@ -76,7 +80,7 @@ pub(crate) async fn repair(
     let last = if report.is_lossless() {
         copy_log(report, &log, &new).await?
     } else {
-        write_snapshot(report, &log, &new).await?
+        write_snapshot(report, &log, &new, node).await?
     };
 
     let last = last.ok_or_else(|| RepairError::Unstable(report.dir.clone()))?;
@@ -115,11 +119,13 @@ async fn copy_log(
     Ok(new.wal.last())
 }
 
-/// Writes the state at the end of the usable entries as a snapshot. Returns its last entry.
+/// Writes the state at the end of the usable entries as a snapshot, and begins the log after it.
+/// Returns the last entry.
 async fn write_snapshot(
     report: &CheckReport,
     log: &ReadLog,
     new: &NewData,
+    node: NodeId,
 ) -> Result<Option<LogId>, RepairError> {
     let mut state = read_snapshot(report)?;
     let next = state.next_index();
@@ -132,10 +138,23 @@ async fn write_snapshot(
 
     let written = new.replace_snapshots().and_then(|snapshots| snapshots.write(&state));
     written.map_err(CheckError::from)?;
-    if let Some(last) = state.applied {
-        new.wal.purge(last).await?;
-    }
-    Ok(state.applied)
+    let Some(last) = state.applied else { return Ok(None) };
+    new.wal.purge(last).await?;
+
+    // The lost entries have used the next indexes, so this one needs a term of its own.
+    let term = report.log.vote.map_or(0, |vote| vote.term).max(last.term) + 1;
+    let id = LogId { term, leader: node, index: last.index + 1 };
+    new.wal.append(vec![raise_versions(&state, id)], Box::new(drop))?;
+    Ok(Some(id))
+}
+
+/// The entry after `state` that gives new writes higher versions than the lost ones had.
+fn raise_versions(state: &State, id: LogId) -> Entry {
+    let floor = version_base(SystemClock.now_ms(), state.highest_version());
+    let action = Action::Commit(Arc::new(Commit { version_floor: Some(floor), ..Commit::default() }));
+    let commands = vec![RaftCommand { ts: state.clock, offset_ms: 0, action }];
+    let batch = Batch { id: BatchId(floor), parent: state.head, index: id.index, commands };
+    Entry { id, payload: Payload::Batch(batch) }
 }
 
 /// Takes the users from entries that are lost, but can be read. Otherwise, a password that was set

@@ -106,7 +106,7 @@ fn probe(key: &Key, bytes: usize) -> Bytes {
 }
 
 /// The replicas that respond, each with its shard's share of the ring.
-async fn replicas(client: &Client) -> Vec<(f64, ReplicaStatus)> {
+pub(super) async fn replicas(client: &Client) -> Vec<(f64, ReplicaStatus)> {
     let Ok(cluster) = client.cluster().await else {
         // The server may be a replica without a coordinator.
         return client.status().await.into_iter().map(|replica| (1.0, replica)).collect();

@@ -8,6 +8,7 @@ use sagedb_base::limits::RESTORE_TIMEOUT_DEFAULT;
 use sagedb_client::{Client, ClientError};
 use sagedb_migrate::backup::BackupSummary;
 use sagedb_protocol::backup::{BackupHeader, CatalogLine};
+use sagedb_protocol::settings::REDELIVER_KEYS;
 use sagedb_types::error::WriteOutcome;
 use sagedb_types::http::RestoredBody;
 use sagedb_types::http::ring::RingChange;
@@ -21,7 +22,11 @@ use crate::output::{end_progress, key_count, remark};
 use crate::signals::interrupted;
 use crate::transfer::backup::CheckedSource;
 use crate::transfer::preflight;
-use crate::transfer::upload::{Upload, send};
+use crate::transfer::upload::{Upload, is_forbidden, send};
+
+/// The version of the protocol from which a restore can name its source.
+const SOURCE_LEVEL: u8 = 7;
+const NO_USERS: &str = "the source has no users; only an administrator saves them";
 
 /// Where and how `sage restore` writes.
 pub struct Restore<'a> {
@@ -33,12 +38,23 @@ pub struct Restore<'a> {
     pub prefix: &'a str,
     /// Which value wins. Without it, the cluster must have no key with the prefix.
     pub merge: Option<Merge>,
-    /// Whether the users are restored, too.
-    pub with_users: bool,
+    /// What the operator has chosen for the source's users.
+    pub users: UsersChoice,
     /// Whether the cluster settings are restored, too.
     pub with_settings: bool,
     /// Whether the search indexes are left out.
     pub without_indexes: bool,
+}
+
+/// What happens to the users of the source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UsersChoice {
+    /// They are left out, unless the data would then lose its protection.
+    Undecided,
+    /// `--with-users`
+    Restore,
+    /// `--without-users`
+    LeaveOut,
 }
 
 impl Restore<'_> {
@@ -80,17 +96,11 @@ impl Restore<'_> {
         };
 
         let content = &source.content;
-        if content.header.as_ref().is_some_and(|header| header.users_lost) {
-            check_protected(&client).await?;
+        match &content.header {
+            Some(header) => self.check_users(&client, header).await?,
+            None => ensure!(self.users != UsersChoice::Restore, NO_USERS),
         }
-
         let users = content.header.as_ref().map(|header| header.users.clone()).unwrap_or_default();
-        if self.with_users {
-            ensure!(!users.is_empty(), "the source has no users; only an administrator saves them");
-            client.users().await.context("--with-users")?;
-        } else if !users.is_empty() {
-            remark("the source has users; --with-users restores them, too");
-        }
 
         let settings = content.header.as_ref().map(|header| header.settings.clone());
         let settings = settings.unwrap_or_default();
@@ -100,7 +110,7 @@ impl Restore<'_> {
             ensure!(is_saved, "the source has no stored settings; nothing was written");
             // Only an administrator may change settings, or list the users.
             client.users().await.context("--with-settings")?;
-        } else if !settings.is_empty() {
+        } else if settings.keys().any(|name| name != REDELIVER_KEYS || self.merge.is_some()) {
             remark("the source has cluster settings; --with-settings restores them, too");
         }
 
@@ -127,12 +137,23 @@ impl Restore<'_> {
             let changes = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
             client.change_settings(&SettingChanges { changes }).await.context("--with-settings")?;
             remark("the settings are restored");
+        } else if self.merge.is_none()
+            && self.prefix.is_empty()
+            && let Some(patterns) = settings.get(REDELIVER_KEYS)
+        {
+            match restore_redelivery(&client, patterns).await {
+                Err(error) if error.downcast_ref().is_some_and(is_forbidden) => tracing::warn!(
+                    "jobs can be lost until an administrator sets {REDELIVER_KEYS}, as in the source"
+                ),
+                restored => restored.context("no key was written")?,
+            }
         }
         if self.prefix.is_empty() {
             restore_rules(&client, content, self.merge.is_none()).await?;
         }
 
-        let written = write(&client, &source, merge, self.remote).await;
+        let upload = self.prepare_upload(&client, content, merge).await;
+        let written = write(&client, &source, upload, self.remote).await;
         // The newest point moves, and so does "10m ago".
         let point = point.map(|point| format!(", for the same point: --at {point}"));
         let code = written.with_context(|| {
@@ -143,12 +164,66 @@ impl Restore<'_> {
         })?;
 
         // Last, because it may revoke the token of this command.
-        if self.with_users {
+        if self.users == UsersChoice::Restore {
             restore_users(&client, &users)
                 .await
                 .context("the keys are written, but not the users")?;
         }
         Ok(code)
+    }
+
+    /// Fails unless the users can be restored as chosen, or the data is as safe without them.
+    async fn check_users(&self, client: &Client, header: &BackupHeader) -> anyhow::Result<()> {
+        if header.users_lost {
+            check_protected(client).await?;
+        }
+
+        let has_users = !header.users.is_empty();
+        match self.users {
+            UsersChoice::Restore => {
+                ensure!(has_users, NO_USERS);
+                client.users().await.context("--with-users")?;
+            }
+            UsersChoice::LeaveOut => {}
+            UsersChoice::Undecided => {
+                let users_restrict = has_users && restricts_clients(&header.users);
+                let choices = if users_restrict && self.prefix.is_empty() {
+                    "add --with-users to restore its users, or --without-users"
+                } else {
+                    "give the cluster a password, or add --without-users"
+                };
+                ensure!(
+                    !(header.needs_password || users_restrict) || needs_password(client).await?,
+                    "the source needed a password, but this cluster would serve its data without \
+                     one; {choices} to leave it open; nothing was written"
+                );
+                if has_users {
+                    remark("the source has users; --with-users restores them, too");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn prepare_upload<'a>(
+        &self,
+        client: &'a Client,
+        content: &'a BackupSummary,
+        merge: Merge,
+    ) -> Upload<'a> {
+        let replicas = preflight::replicas(client).await;
+        let mut upload = Upload::new(client, content, merge);
+
+        // Servers refuse a source until the upgrade to its version is finalized.
+        if !replicas.is_empty() && replicas.iter().all(|(_, own)| own.level >= SOURCE_LEVEL) {
+            upload.source = Some(content.plan.digest());
+        }
+
+        // A merge from another cluster may be the second attempt of a restore into an empty one.
+        let saved = content.header.as_ref().and_then(|header| header.cluster);
+        let is_own = saved.is_none() || replicas.iter().any(|(_, own)| own.cluster == saved);
+        upload.is_recovery = self.merge.is_none() || !is_own;
+        upload
     }
 }
 
@@ -202,6 +277,38 @@ fn is_open(lines: &[String]) -> bool {
     UserTable::parse(&lines.join("\n")).is_ok_and(|table| table.anonymous().is_some())
 }
 
+/// Whether these lines of `ACL LIST` deny anything to a client without a password.
+fn restricts_clients(lines: &[String]) -> bool {
+    UserTable::parse(&lines.join("\n")).ok().is_none_or(|table| table.restricts_clients())
+}
+
+/// Whether the cluster restricts clients without a password.
+async fn needs_password(client: &Client) -> anyhow::Result<bool> {
+    match client.users().await {
+        Ok(listed) => Ok(restricts_clients(&listed.users)),
+        // Only an administrator may list the users, but every user may read the status.
+        Err(error) if is_forbidden(&error) => {
+            let replicas = preflight::replicas(client).await;
+            let mut access = replicas.iter().filter_map(|(_, replica)| replica.access);
+            Ok(access.all(|access| access.authenticates_clients))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Restores `redeliver-keys`, because a new cluster could lose jobs without it.
+async fn restore_redelivery(client: &Client, patterns: &str) -> anyhow::Result<()> {
+    let current = client.settings().await?.settings;
+    if current.get(REDELIVER_KEYS).is_some_and(|setting| setting.stored) {
+        return Ok(());
+    }
+
+    let changes = [(REDELIVER_KEYS.to_owned(), Some(patterns.to_owned()))].into();
+    client.change_settings(&SettingChanges { changes }).await?;
+    remark(&format!("the setting {REDELIVER_KEYS} is restored"));
+    Ok(())
+}
+
 /// Checks that the cluster needs a password, for a source that has lost its users.
 async fn check_protected(client: &Client) -> anyhow::Result<()> {
     let users =
@@ -246,10 +353,9 @@ async fn restore_users(client: &Client, lines: &[String]) -> anyhow::Result<()> 
 async fn write(
     client: &Client,
     source: &CheckedSource,
-    merge: Merge,
+    mut upload: Upload<'_>,
     remote: &RemoteArgs,
 ) -> anyhow::Result<ExitCode> {
-    let mut upload = Upload::new(client, &source.content, merge);
     let mut written = tokio::select! {
         written = upload.run(&source.input) => written,
         _ = interrupted() => Err(anyhow::anyhow!("interrupted")),

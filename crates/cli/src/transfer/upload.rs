@@ -11,7 +11,8 @@ use keyspace::redis::names;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, TXN_OPS_MAX};
 use sagedb_client::{Client, ClientError};
 use sagedb_migrate::backup::{BackupInput, BackupSummary, RestoreChunk, RestoreChunks};
-use sagedb_protocol::backup::is_internal;
+use sagedb_protocol::backup::{is_internal, version_base};
+use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::code::Code;
 use sagedb_types::http::RestoredBody;
 use sagedb_types::key::Key;
@@ -90,6 +91,10 @@ pub(super) struct Upload<'a> {
     client: &'a Client,
     content: &'a BackupSummary,
     merge: Merge,
+    /// See [`Client::restore_from`].
+    pub(super) source: Option<u64>,
+    /// Whether the source's cluster may have issued versions that this one knows nothing of.
+    pub(super) is_recovery: bool,
     pub(super) confirmed: Confirmed,
     /// The number of keys and internal items that the cluster has answered for.
     items: u64,
@@ -100,9 +105,17 @@ pub(super) struct Upload<'a> {
 
 impl<'a> Upload<'a> {
     pub(super) fn new(client: &'a Client, content: &'a BackupSummary, merge: Merge) -> Self {
-        let confirmed = Confirmed::default();
-        let progress = ProgressPrinter::start();
-        Self { client, content, merge, confirmed, items: 0, incomplete: BTreeSet::new(), progress }
+        Self {
+            client,
+            content,
+            merge,
+            source: None,
+            is_recovery: false,
+            confirmed: Confirmed::default(),
+            items: 0,
+            incomplete: BTreeSet::new(),
+            progress: ProgressPrinter::start(),
+        }
     }
 
     /// Sends all keys, and then the header.
@@ -125,15 +138,17 @@ impl<'a> Upload<'a> {
         // The indexes were restored before the keys, unless the user has excluded them.
         header.catalog.clear();
         // Values that have expired since are not restored, and their versions must not come back.
-        if let Some(group) = header.groups.first_mut() {
-            group.version_floor = group.version_floor.max(self.content.expiring);
+        header.raise_version_floor(self.content.expiring);
+        if self.is_recovery {
+            let highest = header.version_floor().max(self.content.highest_version);
+            header.raise_version_floor(version_base(SystemClock.now_ms(), highest));
         }
 
         // The header comes last, because it would raise the versions of the restored keys, too.
         match send(self.client, serde_json::to_vec(&header)?.into(), self.merge).await {
             Err(error) if is_forbidden(&error) => {
                 tracing::warn!(
-                    "deleted keys may get versions that they had before the backup: only a user \
+                    "keys may get versions that they had in the source: only a user \
                      who administers all keys can prevent that"
                 );
             }
@@ -153,7 +168,7 @@ impl<'a> Upload<'a> {
         let mut lost = BTreeMap::new();
         let mut running = FuturesUnordered::new();
         let mut next = chunks.next_chunk()?;
-        let Self { client, merge, .. } = *self;
+        let Self { client, merge, source, .. } = *self;
 
         loop {
             // Start as many requests as the limit allows, and only then wait for a response.
@@ -166,7 +181,7 @@ impl<'a> Upload<'a> {
                     self.incomplete.extend(page.as_ref().map(|(key, _)| key.clone()));
                     running.push(async move {
                         let is_internal = is_internal(&lines);
-                        (send(client, lines, merge).await, page, is_internal)
+                        (send_from(client, source, lines, merge).await, page, is_internal)
                     });
                 }
                 next = chunks.next_chunk()?;
@@ -205,7 +220,7 @@ impl<'a> Upload<'a> {
         let lines: String = self.incomplete.iter().take(TXN_OPS_MAX).map(expired_page).collect();
         if !lines.is_empty() {
             let client = self.client.clone().with_timeout(REQUEST_TIMEOUT_DEFAULT);
-            client.restore(lines.into(), self.merge).await.ok();
+            client.restore_from(self.source, lines.into(), self.merge).await.ok();
         }
     }
 }
@@ -216,8 +231,17 @@ pub(super) async fn send(
     lines: Bytes,
     merge: Merge,
 ) -> Result<RestoredBody, ClientError> {
+    send_from(client, None, lines, merge).await
+}
+
+async fn send_from(
+    client: &Client,
+    source: Option<u64>,
+    lines: Bytes,
+    merge: Merge,
+) -> Result<RestoredBody, ClientError> {
     loop {
-        let restored = send_once(client, &lines, merge).await?;
+        let restored = send_once(client, source, &lines, merge).await?;
         if restored.unfinished_keys.is_empty() {
             return Ok(restored);
         }
@@ -227,13 +251,14 @@ pub(super) async fn send(
 /// Sends lines, with retries, until the cluster has executed one request with them.
 async fn send_once(
     client: &Client,
+    source: Option<u64>,
     lines: &Bytes,
     merge: Merge,
 ) -> Result<RestoredBody, ClientError> {
     let mut first_failure = None;
     let mut pause = Duration::from_millis(100);
     loop {
-        let error = match client.restore(lines.clone(), merge).await {
+        let error = match client.restore_from(source, lines.clone(), merge).await {
             Ok(restored) => return Ok(restored),
             Err(error) => error,
         };

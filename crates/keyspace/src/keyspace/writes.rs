@@ -9,7 +9,7 @@ use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::keyspace::{Keyspace, Permission};
-use crate::limits::PAGE_BYTES_MAX;
+use crate::limits::{PAGE_BYTES_MAX, RECOVERED_VERSION_MIN};
 use crate::redis::error::{Abort, CommandError, Result};
 use crate::redis::names;
 use crate::value::Value;
@@ -277,7 +277,13 @@ impl Keyspace<'_> {
 
     fn next_version(&mut self, key: &Key) -> Result<Version> {
         let current = self.begin_write(key)?;
-        Ok(current.unwrap_or(self.base.version_floor().max(self.writes.version_floor)) + 1)
+        let floor = self.base.version_floor().max(self.writes.version_floor);
+        Ok(match current {
+            // A recovered key may have had the next versions already, in writes that were lost.
+            Some(current) if floor >= RECOVERED_VERSION_MIN => current.max(floor) + 1,
+            Some(current) => current + 1,
+            None => floor + 1,
+        })
     }
 
     /// Checks that the key may be written, and removes what has expired. Returns its version if it

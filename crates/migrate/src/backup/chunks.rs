@@ -79,6 +79,15 @@ impl RestorePlan {
         }
     }
 
+    /// A hash of all lines with keys, below 2^63.
+    pub fn digest(&self) -> u64 {
+        let mut hasher = Xxh3Default::new();
+        for chunk in &self.chunks {
+            hasher.update(&chunk.hash.to_le_bytes());
+        }
+        hasher.digest() >> 1
+    }
+
     /// The number of requests so far.
     pub(super) fn len(&self) -> usize {
         self.chunks.len()

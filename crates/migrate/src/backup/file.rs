@@ -342,6 +342,7 @@ impl BackupInput {
             rules: Vec::new(),
             users: Vec::new(),
             users_lost: false,
+            needs_password: false,
             settings: SettingValues::new(),
             catalog: String::new(),
             left_out: Vec::new(),

@@ -249,10 +249,11 @@ pub const RESTORE: ApiOperation = ApiOperation {
     summary: "Write keys of a backup",
     description: "The body has up to 1000 keys, and 16 MiB unless there is only one. Versions and \
                   times are kept. Send the backup's header last: then keys that were deleted \
-                  before the backup continue above their last versions. It is safe to send the \
+                  before the backup continue above their last versions, and without `merge`, all \
+                  writes continue above every version that the source can have issued. It is safe to send the \
                   request again, unless others write the same keys and `merge` is `file`. The \
                   header also restores the search indexes, as does a line with only its `catalog`.",
-    query: &["merge", "move", "timeout"],
+    query: &["merge", "move", "source", "timeout"],
     headers: &["X-Sage-Shard"],
     body: Content::Text(CONTENT_LINES),
     responses: &[(200, "the keys are restored", Content::Json("RestoredBody"), &[])],

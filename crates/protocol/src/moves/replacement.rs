@@ -21,7 +21,7 @@
 use std::collections::BTreeSet;
 
 use keyspace::encoding::bounded::bounded;
-use sagedb_base::limits::{EFFECTS_MAX, OPEN_TXNS_MAX, VERSION_MAX};
+use sagedb_base::limits::{EFFECTS_MAX, OPEN_TXNS_MAX};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::item::Version;
@@ -38,8 +38,7 @@ use crate::moves::{HandedOver, MoveStep, Moves, Ranges, Taken};
 pub const FENCED_MAX: usize = 4096;
 /// The most transactions that one [`Inquiry`] asks about.
 pub const INQUIRED_TXNS_MAX: usize = 16 * OPEN_TXNS_MAX;
-/// More versions than a group can issue unseen: half a year of a million writes per second.
-const VERSION_GAP: Version = 1 << 44;
+
 
 /// One step of a replacement. Each is idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -115,11 +114,6 @@ impl Replacements {
     pub fn excludes(&self, topology: &Topology) -> bool {
         topology.groups.iter().any(|group| self.fenced.contains(&group.id))
     }
-}
-
-/// The [`Replacements::version_base`] of a new replacement, given the highest known version.
-pub fn version_base(highest: Version) -> Version {
-    highest.saturating_add(VERSION_GAP).min(VERSION_MAX - VERSION_GAP)
 }
 
 /// Asks the leader of a group what a replacement has to know. The reply is linearizable.

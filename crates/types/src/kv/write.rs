@@ -98,6 +98,16 @@ pub enum Write {
         /// The number to add.
         by: Score,
     },
+    /// As [`Write::Restore`], for a page that may only be joined with pages of the same source.
+    /// Since version 7.
+    RestorePage {
+        /// The page.
+        restored: Box<Restored>,
+        /// Which value wins if the key has one.
+        merge: Merge,
+        /// Identifies the content of the backup.
+        source: u64,
+    },
 }
 
 /// When a value expires.
@@ -122,10 +132,20 @@ impl Write {
         if let Self::Put { value, .. } = self { value.data.len() } else { 0 }
     }
 
+    /// The value of a backup that it sets, and which value wins.
+    pub fn restored(&self) -> Option<(&Restored, Merge)> {
+        match self {
+            Self::Restore { restored, merge } | Self::RestorePage { restored, merge, .. } => {
+                Some((restored, *merge))
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the write can add data, so that it is refused if memory is full.
     pub fn grows(&self) -> bool {
         match self {
-            Self::Put { .. } | Self::Restore { .. } | Self::Add { .. } | Self::AddScore { .. } => {
+            Self::Put { .. } | Self::Restore { .. } | Self::RestorePage { .. } | Self::Add { .. } | Self::AddScore { .. } => {
                 true
             }
             Self::Delete | Self::Touch { .. } => false,

@@ -7,11 +7,11 @@ use keyspace::redis::names;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::join_all;
+use sagedb_protocol::backup::version_base;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::{Decision, TxnId};
-use sagedb_protocol::moves::replacement::{
-    Findings, INQUIRED_TXNS_MAX, Inquiry, ReplaceStep, version_base,
-};
+use sagedb_protocol::moves::replacement::{Findings, INQUIRED_TXNS_MAX, Inquiry, ReplaceStep};
+use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::replace::{EndedTxn, SourceFacts};
@@ -70,16 +70,20 @@ pub(super) async fn fence(
 
 /// A version above all that a lost group can have issued.
 fn new_version_base(groups: &Participants, findings: &[Findings], source: &SourceFacts) -> Version {
-    let base_for = |Findings { replacements, highest_version, .. }: &Findings| {
-        let earlier = replacements.version_base;
+    let mut highest = source.highest_version;
+    let mut chosen = None;
+    for Findings { replacements, highest_version, .. } in findings {
         if replacements.fenced == groups.lost {
-            // An interrupted command has chosen the base already.
-            return earlier;
+            chosen = chosen.max(Some(replacements.version_base));
+        } else {
+            // The lost group may itself be a replacement, which has started at the earlier base.
+            highest = highest.max(replacements.version_base).max(*highest_version);
         }
-        // The lost group may itself be a replacement, which has started at the earlier base.
-        version_base(earlier.max(*highest_version))
-    };
-    findings.iter().map(base_for).fold(version_base(source.highest_version), Version::max)
+    }
+
+    // An interrupted command has chosen the base already, but perhaps for another source.
+    let chosen = chosen.filter(|chosen| *chosen > highest);
+    chosen.unwrap_or_else(|| version_base(SystemClock.now_ms(), highest))
 }
 
 /// Ends the transactions that the remaining groups have prepared for a lost one to decide.

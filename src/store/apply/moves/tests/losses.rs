@@ -4,8 +4,9 @@
 //! steps of the replacement.
 
 use sagedb_protocol::moves::replacement::{
-    Holdings, ReplaceStep, lost_ranges, moves_to_lost, version_base,
+    Holdings, ReplaceStep, lost_ranges, moves_to_lost,
 };
+use sagedb_protocol::backup::version_base;
 
 use super::*;
 
@@ -70,7 +71,7 @@ impl Replacing {
         };
 
         let lost = [group(self.lost)].into();
-        let fence = Action::Replace(ReplaceStep::Fence { lost, version_base: version_base(0) });
+        let fence = Action::Replace(ReplaceStep::Fence { lost, version_base: version_base(0, 0) });
         for at in self.remaining() {
             pause(self);
             assert!(self.world.apply(at, fence.clone()));
@@ -151,7 +152,7 @@ impl Replacing {
 
         let now = item.map_or(owner.version_floor, |item| item.version);
         let is_new = owner.group.as_ref().is_some_and(|(id, _)| *id == NEW);
-        assert!(if is_new { now >= version_base(0) } else { now >= version }, "version {now}");
+        assert!(if is_new { now >= version_base(0, 0) } else { now >= version }, "version {now}");
     }
 }
 
