@@ -125,6 +125,16 @@ fn adopt(
             let reason = "the replicas of this node are opening their data";
             return Some(ClaimStep::Wait(reason.into()));
         }
+
+        if let [ring] = rings[..]
+            && let Some(silent) = view.doubt(ring, reports)
+        {
+            return Some(ClaimStep::Wait(format!(
+                "cluster {} lacks most addresses in --shards, and {silent} does not answer; start \
+                 that replica, or remove it from --shards",
+                ring.cluster
+            )));
+        }
     }
 
     match rings[..] {

@@ -132,6 +132,23 @@ impl ClaimView {
         rings
     }
 
+    /// For a separate coordinator, a silent URL that may lead to its real cluster, if this ring lacks
+    /// most of the given URLs. A node can tell its cluster by its own replicas.
+    pub(crate) fn doubt(&self, ring: &Topology, groups: &Reports) -> Option<&String> {
+        let answer = |url: &String| self.answers.get(url).and_then(|answer| answer.as_ref().ok());
+        let is_in_ring = |url: &String| {
+            // A member may be given under another name than the one that it advertises.
+            let group = answer(url).and_then(|replica| replica.group);
+            Self::has_url(ring, groups, url) || group.is_some_and(|id| ring.group(id).is_some())
+        };
+
+        let lacking: Vec<&String> = self.given.iter().filter(|url| !is_in_ring(url)).collect();
+        if !self.own.is_empty() || lacking.len() * 2 <= self.given.len() {
+            return None;
+        }
+        lacking.into_iter().find(|url| answer(url).is_none())
+    }
+
     /// All URLs where members may be: the given ones, and those in members' answers. Those in
     /// topologies are only for groups that have not answered: if a group has moved, they are old,
     /// and the originals of a copied group may still run there.
