@@ -290,6 +290,13 @@ fn log_refusal(operation: &ApiOperation, sender: &RequestSender, error: &Error) 
     {
         let user = sender.user.as_ref().map(|user| &*user.name);
         let from = sender.from.map(display);
-        tracing::warn!(operation = operation.id, user, from, error = error.code(), left_out, "refused a request");
+        tracing::warn!(
+            operation = operation.id,
+            user,
+            from,
+            error = error.code(),
+            left_out,
+            "refused a request"
+        );
     }
 }

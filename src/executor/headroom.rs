@@ -25,6 +25,8 @@ const OVERDRAFT_BYTES: u64 = 1024 * 1024;
 const TEMPORARY_COPIES: u64 = 2;
 /// The results of a session get this fraction of the limit, as the log cache does.
 const RESULTS_DIVISOR: u64 = 8;
+/// The idempotency keys of all groups get this fraction.
+const IDEMPOTENCY_DIVISOR: u64 = 2;
 
 /// The memory that a request may add. The default is no limit.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +47,11 @@ impl Headroom {
     /// limit, so a burst of long replies could otherwise cause `OOM` on a server with few keys.
     pub(super) fn for_results(self) -> u64 {
         self.max_memory / RESULTS_DIVISOR
+    }
+
+    /// The bytes that the idempotency keys of one group may take.
+    pub(super) fn for_idempotency_keys(self) -> u64 {
+        self.max_memory / IDEMPOTENCY_DIVISOR / self.groups
     }
 
     /// Reports memory as full if the temporary copies of a request of this size don't fit.

@@ -239,8 +239,9 @@ impl Executor {
             // If the client has sent this idempotency key before, that attempt has ended by now,
             // because it needed the same locks.
             let keyed = step.key.as_ref().map(|key| keyed_id(key, &step.lock, tip));
-            if let Some(recalled) = self.recall(&Ids::new(None, keyed)) {
-                return Err(recalled);
+            let ids = Ids::new(None, keyed);
+            if let Some(outcome) = self.recall(&ids).or_else(|| self.refuse_new_key(&ids, inputs)) {
+                return Err(outcome);
             }
             if !self.subtxns.open(txn, held) {
                 return Err(Executed::Refused(too_many_txns()));

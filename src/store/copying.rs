@@ -10,18 +10,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::iter::Peekable;
 use std::ops::Bound;
 
-use imbl::ordmap::DiffItem;
+use imbl::ordset::DiffItem;
 use keyspace::chunk::{Chunk, Chunks};
 use sagedb_base::knobs;
 use sagedb_base::limits::{LOOKED_KEYS_MAX, MOVED_ITEMS_MAX};
 use sagedb_base::planted::{self, Bug};
-use sagedb_protocol::moves::{Copied, KeyedWrite, LastPart, Ranges};
+use sagedb_protocol::moves::{Copied, LastPart, Ranges};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::Index;
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::ring::ranges::contains;
 
+use crate::store::dedup::record::KeyRecord;
 use crate::store::state::State;
 
 /// Reads the keys of some ranges from successive states of a group.
@@ -39,7 +40,7 @@ pub(crate) struct Copying {
     /// The key whose chunks are being returned.
     current: Option<(Key, Peekable<Chunks>)>,
     /// The writes with idempotency keys that the target has yet to get.
-    named: VecDeque<KeyedWrite>,
+    named: VecDeque<KeyRecord>,
     /// The entry that has handed the ranges over. No newer state follows then.
     handed_over: Option<Index>,
 }
@@ -55,7 +56,7 @@ struct ChangedKey {
 impl Copying {
     /// Begins with `state`.
     pub(crate) fn new(state: State, ranges: Ranges) -> Self {
-        let named = state.dedup.named().values().filter(|named| named.concerns(&ranges));
+        let named = state.dedup.named().iter().filter(|record| record.decode().concerns(&ranges));
         let named = named.cloned().collect();
         Self {
             ranges,
@@ -115,11 +116,11 @@ impl Copying {
         // Idempotency keys move, too, so that the target recognizes a retry.
         let named = self.state.dedup.named().diff(state.dedup.named());
         let named = named.filter_map(|change| match change {
-            DiffItem::Add(_, named) | DiffItem::Update { new: (_, named), .. } => Some(named),
+            DiffItem::Add(record) => Some(record),
             // The target expires old idempotency keys by itself.
             DiffItem::Remove(..) => None,
         });
-        self.named.extend(named.filter(|named| named.concerns(&self.ranges)).cloned());
+        self.named.extend(named.filter(|record| record.decode().concerns(&self.ranges)).cloned());
 
         self.state = state;
         self.handed_over = handed_over;
@@ -151,10 +152,11 @@ impl Copying {
 
         // Stop at the limit, so that a large backlog is not encoded just to measure it.
         let mut total = 0;
-        let is_small = chunks.chain(self.named.iter().map(KeyedWrite::bytes)).all(|bytes| {
-            total += bytes;
-            total <= (parts * knobs::MOVED_BYTES_MAX.get()) as u64
-        });
+        let is_small =
+            chunks.chain(self.named.iter().map(|record| record.decode().bytes())).all(|bytes| {
+                total += bytes;
+                total <= (parts * knobs::MOVED_BYTES_MAX.get()) as u64
+            });
 
         let count = self.changed.len().max(self.named.len());
         self.first_pass.is_none() && count <= parts * MOVED_ITEMS_MAX && is_small
@@ -194,6 +196,7 @@ impl Copying {
             && bytes <= knobs::MOVED_BYTES_MAX.get() as u64
             && let Some(named) = self.named.pop_front()
         {
+            let named = named.decode();
             bytes += named.bytes();
             copied.named.push(named);
         }

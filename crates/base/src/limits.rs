@@ -234,17 +234,15 @@ pub const SESSIONS_MAX: usize = 1024;
 pub const SESSION_IDLE_MAX: Duration = Duration::from_secs(60 * 60);
 /// The shortest time for which a group remembers the result of a write with an `Idempotency-Key`.
 pub const IDEMPOTENCY_KEPT: Duration = Duration::from_secs(10 * 60);
-/// The same for a group that remembers [`IDEMPOTENCY_KEYS_MAX`].
-pub const IDEMPOTENCY_KEPT_MIN: Duration = Duration::from_secs(60);
-/// The most idempotency keys that a group remembers, at about 300 bytes each. If all of them are
-/// from the last minute, further writes with one get `503`.
-pub const IDEMPOTENCY_KEYS_MAX: usize = 256 * 1024;
+/// A group accepts this many idempotency keys whatever its leader's memory. Further ones get `503`
+/// unless they fit.
+pub const IDEMPOTENCY_KEYS_ASSURED: usize = 256 * 1024;
 /// The newest idempotency keys that a group remembers whatever their age.
-pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_MAX / 2;
+pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_ASSURED / 2;
 /// The largest result that a group remembers for an `Idempotency-Key`, in bytes. Such results are
 /// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
-/// The most memory of all results that a group remembers for idempotency keys, in bytes. Further
+/// The most memory of all results for [`IDEMPOTENCY_KEYS_ASSURED`] idempotency keys, in bytes. Further
 /// results are not remembered.
 pub const TXN_ANSWERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The memory that one operation's result counts for besides its value, in bytes.

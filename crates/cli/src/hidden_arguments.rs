@@ -59,7 +59,8 @@ fn find_passwords(args: &[OsString]) -> BTreeMap<usize, String> {
         let is_flag = takes_password(name);
 
         let is_url = text.contains("://") && text.contains(['@', '?']);
-        let is_rule = has_rules && text.split(' ').any(|rule| rule.starts_with(['>', '<', '#', '!']));
+        let is_rule =
+            has_rules && text.split(' ').any(|rule| rule.starts_with(['>', '<', '#', '!']));
         let has_password = follows_flag || (is_flag && !value.is_empty()) || is_url || is_rule;
         if has_password && !text.is_empty() && text != PLACEHOLDER {
             found.insert(at, text.to_owned());

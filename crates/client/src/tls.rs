@@ -29,7 +29,9 @@ impl TlsError {
     fn in_pem(path: &Path, error: &pem::Error) -> Self {
         match error {
             pem::Error::Io(error) => Self::new(path, error),
-            pem::Error::NoItemsFound => Self::new(path, "there is no unencrypted private key in it"),
+            pem::Error::NoItemsFound => {
+                Self::new(path, "there is no unencrypted private key in it")
+            }
             _ => Self::new(path, "this is not valid PEM; has the file lost its line breaks?"),
         }
     }

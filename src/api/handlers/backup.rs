@@ -12,7 +12,9 @@ use sagedb_base::limits::{
     PAGE_BYTES_MAX, RESTORE_TIMEOUT_DEFAULT, RESTORED_VERSION_MAX, TXN_BODY_BYTES_MAX, TXN_OPS_MAX,
 };
 use sagedb_migrate::backup::catalog_within;
-use sagedb_protocol::backup::{BackupHeader, CatalogLine, GroupState, parse_line, parse_position, version_base};
+use sagedb_protocol::backup::{
+    BackupHeader, CatalogLine, GroupState, parse_line, parse_position, version_base,
+};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::settings::SettingValues;
 use sagedb_types::clock::{Clock, SystemClock};
@@ -124,7 +126,12 @@ impl RestoreRequest {
 }
 
 /// Parses lines of a backup into one write for each line with a key. The footer is ignored.
-fn parse(lines: &[u8], merge: Merge, source: Option<u64>, max_value_bytes: usize) -> Result<RestoreRequest, Error> {
+fn parse(
+    lines: &[u8],
+    merge: Merge,
+    source: Option<u64>,
+    max_value_bytes: usize,
+) -> Result<RestoreRequest, Error> {
     let mut parsed = RestoreRequest { ops: Vec::new(), versions: None, catalog: String::new() };
     let invalid = |error: serde_json::Error| Error::InvalidJson(error.to_string());
     let mut start = 0;
@@ -196,7 +203,8 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     let deadline =
         if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
 
-    let RestoreRequest { ops, versions, catalog } = parse(&read.data, merge, source, max_value_bytes)?;
+    let RestoreRequest { ops, versions, catalog } =
+        parse(&read.data, merge, source, max_value_bytes)?;
     let kv = api.allow(|user| {
         // The header raises the versions of all keys, and a move replaces a shard.
         if versions.is_some() || matches!(merge, Merge::Lost(_)) {

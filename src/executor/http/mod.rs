@@ -108,7 +108,10 @@ pub(super) fn txn(db: &mut Keyspace<'_>, txn: &Txn) -> Result<Result<TxnOutcome,
                             let result = restore(db, key, restored, *merge, 0)?;
                             Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
                         }
-                        Op::Write { key, write: Write::RestorePage { restored, merge, source } } => {
+                        Op::Write {
+                            key,
+                            write: Write::RestorePage { restored, merge, source },
+                        } => {
                             let result = restore(db, key, restored, *merge, *source)?;
                             Ok(result.map_or_else(OpResult::Failed, OpResult::Written))
                         }
@@ -255,7 +258,9 @@ fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten,
             }
         }
         Write::Restore { restored, merge } => restore(db, key, restored, *merge, 0)??,
-        Write::RestorePage { restored, merge, source } => restore(db, key, restored, *merge, *source)??,
+        Write::RestorePage { restored, merge, source } => {
+            restore(db, key, restored, *merge, *source)??
+        }
     })
 }
 

@@ -104,8 +104,8 @@ impl Executor {
         }
 
         // A retry gets the result of the earlier attempt.
-        if let Some(recalled) = self.recall(&ids) {
-            return recalled;
+        if let Some(outcome) = self.recall(&ids).or_else(|| self.refuse_new_key(&ids, inputs)) {
+            return outcome;
         }
 
         // `delete_span` iterates over the map, so the map must include the overlay's items. After
@@ -503,7 +503,7 @@ impl Executor {
     pub(super) fn recall(&mut self, Ids { session, keyed, .. }: &Ids) -> Option<Executed> {
         let dedup = &self.state().dedup;
         let outcome = session.and_then(|write| dedup.look_up(write));
-        let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?, self.now_ms()));
+        let outcome = outcome.or_else(|| dedup.look_up_key(keyed.as_ref()?));
         let outcome = outcome.or_else(|| self.keys_before_step.look_up(keyed.as_ref()?))?;
 
         // The group can't acknowledge the earlier attempt now, but must not deny it either.
@@ -514,6 +514,19 @@ impl Executor {
             return Some(Executed::Refused(Error::outcome_unknown(reason)));
         }
         Some(Executed::Logged(self.batches.ensure_open(), outcome))
+    }
+
+    /// Refuses a new idempotency key unless the group can remember it for its whole time.
+    pub(super) fn refuse_new_key(&mut self, ids: &Ids, inputs: &Inputs) -> Option<Executed> {
+        ids.keyed.as_ref()?;
+        let is_full = matches!(inputs.full, Some(Space::Memory { .. }));
+        let memory_max = if is_full { 0 } else { inputs.headroom.for_idempotency_keys() };
+
+        let tip = self.state();
+        if tip.dedup.can_add_key(tip.level, self.now_ms(), memory_max) {
+            return None;
+        }
+        Some(Executed::Logged(self.batches.ensure_open(), Outcome::KeysFull))
     }
 
     /// Logs only a result, which the group remembers under `ids`.

@@ -50,7 +50,6 @@ impl KeysBeforeStep {
 
     /// The outcome of a write whose key was known before a step.
     pub(super) fn look_up(&self, write: &KeyedWriteId) -> Option<Outcome> {
-        // At the end of time, a table that is full has capacity for a new key.
-        self.kept.iter().rev().find_map(|(keys, _)| keys.look_up_key(write, TimestampMs::MAX))
+        self.kept.iter().rev().find_map(|(keys, _)| keys.look_up_key(write))
     }
 }

@@ -154,7 +154,11 @@ pub(crate) struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    pub(crate) fn new(snapshots: Snapshots, rollbacks: Arc<RollbackGuard>, stall: Duration) -> Self {
+    pub(crate) fn new(
+        snapshots: Snapshots,
+        rollbacks: Arc<RollbackGuard>,
+        stall: Duration,
+    ) -> Self {
         let timeout = stall.max(STALL_TIMEOUT);
         let receiving = tokio::sync::Mutex::default();
         let installed = Counter::default();

@@ -1,5 +1,5 @@
 //! Expires keys: the leader proposes an entry when the next key is due. The same entry deletes keys
-//! that have moved to another group.
+//! that have moved to another group, and old idempotency keys.
 //!
 //! Each entry carries the group's time. Keys that are due by then count as absent from this entry
 //! on, whichever entry it is. So the expiry of a key is ordered among all writes, is the same on
@@ -55,7 +55,8 @@ impl Replica {
         // Keys that have moved to another group are due at once.
         let (clock, next, is_deleting, is_hiding) = self.state.read(|state| {
             let is_deleting = has_keys_to_delete(state);
-            let next = if is_deleting { Some(0) } else { state.next_expiry() };
+            let due = [state.next_expiry(), state.dedup.next_purge(state.level)];
+            let next = if is_deleting { Some(0) } else { due.into_iter().flatten().min() };
             (state.clock, next, is_deleting, state.is_hiding())
         });
 

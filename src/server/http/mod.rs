@@ -44,7 +44,9 @@ use tokio_util::task::TaskTracker;
 use tower_service::Service;
 
 use self::delivery::{Deliveries, Observed};
-use crate::api::{AdmitClient, Page, challenge_peer, drain_unread_body, refuse_client, refuse_unauthenticated};
+use crate::api::{
+    AdmitClient, Page, challenge_peer, drain_unread_body, refuse_client, refuse_unauthenticated,
+};
 use crate::backend::ClientSocket;
 use crate::resp::{ClientEndpoint, RespServer};
 use crate::server::connections::{ConnectionLimiter, ConnectionState, SILENCE_MAX};

@@ -131,6 +131,7 @@ pub fn apply_command(state: &mut State, command: &RaftCommand) -> Outcome {
         Action::Expire => {
             effects::remove_expired(state);
             moves::delete_some(state);
+            state.dedup.keys.expire(state.level, state.clock);
         }
         Action::Move(step) => done = moves::step(state, step),
         Action::Replace(step) => done = replacement::step(state, step),
@@ -245,7 +246,7 @@ fn apply_records(state: &mut State, commit: &Commit) {
     }
 
     if let Some((named, applied)) = keyed.as_deref() {
-        state.dedup.remember_key(named.clone(), applied.clone(), state.clock);
+        state.dedup.remember_key(named.clone(), applied.clone(), state.clock, state.level);
     }
 }
 

@@ -151,7 +151,8 @@ async fn write_snapshot(
 /// The entry after `state` that gives new writes higher versions than the lost ones had.
 fn raise_versions(state: &State, id: LogId) -> Entry {
     let floor = version_base(SystemClock.now_ms(), state.highest_version());
-    let action = Action::Commit(Arc::new(Commit { version_floor: Some(floor), ..Commit::default() }));
+    let action =
+        Action::Commit(Arc::new(Commit { version_floor: Some(floor), ..Commit::default() }));
     let commands = vec![RaftCommand { ts: state.clock, offset_ms: 0, action }];
     let batch = Batch { id: BatchId(floor), parent: state.head, index: id.index, commands };
     Entry { id, payload: Payload::Batch(batch) }

@@ -1,18 +1,19 @@
-//! Idempotency keys of clients: the result of each write with a key, for at least ten minutes, or
-//! for one minute if there are very many.
+//! Idempotency keys of clients: the result of each write with a key, for at least ten minutes.
 //!
 //! Time is the group's time. The newest [`IDEMPOTENCY_KEYS_SPARED`] keys stay at any age, so that a
-//! clock far ahead does not make the group forget recent writes. Writes remove
-//! older keys, a few at a time.
+//! clock far ahead does not make the group forget recent writes. Later entries remove older keys,
+//! a few at a time. Only the leader limits the table, by refusing new keys.
+//!
+//! Below [`KEEPS_ALL_LEVEL`], a table with [`IDEMPOTENCY_KEYS_ASSURED`] keys keeps them for only
+//! one minute, and accepts twice that number from other groups.
 
 use std::time::Duration;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdSet;
 use keyspace::invariants::subtract;
 use sagedb_base::invariant;
 use sagedb_base::limits::{
-    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
-    MOVED_ITEMS_MAX, TXN_KEYS_MAX,
+    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEYS_ASSURED, IDEMPOTENCY_KEYS_SPARED, TXN_KEYS_MAX,
 };
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
@@ -23,14 +24,20 @@ use sagedb_types::kv::write_id::IdempotencyKey;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Remembered;
-use crate::store::digest::{HashSum, hash_of};
+use crate::store::dedup::record::KeyRecord;
+use crate::store::digest::HashSum;
 
-/// The most expired idempotency keys that one write removes. It is more than one, so that their
-/// number shrinks.
-const IDEMPOTENCY_KEYS_PURGED: usize = 8;
+/// The level from which a group keeps every key for [`IDEMPOTENCY_KEPT`].
+const KEEPS_ALL_LEVEL: u8 = 7;
+/// How long a full table keeps a key below that level.
+pub(super) const KEPT_WHEN_FULL: Duration = Duration::from_secs(60);
 
-/// With this many keys, a group accepts no more from other groups.
-const KEYS_WITH_MOVED_MAX: usize = 2 * IDEMPOTENCY_KEYS_MAX;
+/// The most expired keys that one write removes. It is more than one, so that their number shrinks.
+pub(super) const PURGED_PER_WRITE: usize = 8;
+/// The same for an entry that removes expired values.
+const PURGED_PER_EXPIRY: usize = 1024;
+/// How long the leader leaves the removal of an expired key to writes.
+const PURGE_DELAY_MS: u64 = 10_000;
 
 /// The hash that recognises a write: XXH3 of its encoding. The hash is part of the replicated
 /// state, so it must never change.
@@ -41,30 +48,23 @@ pub(crate) fn hash_of_write(write: &ClientWrite) -> u64 {
 /// The keys that a group remembers.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(in crate::store) struct IdempotencyKeys {
-    kept: OrdMap<IdempotencyKey, KeyedWrite>,
-    by_age: OrdSet<(TimestampMs, IdempotencyKey)>,
-    /// The memory that the results take beyond a fixed size, in bytes.
-    bytes: u64,
+    kept: OrdSet<KeyRecord>,
+    by_age: OrdSet<(TimestampMs, KeyRecord)>,
+    /// The sum of [`KeyedWrite::bytes`].
+    result_bytes: u64,
+    /// The sum of [`KeyRecord::memory`].
+    memory: u64,
     hash: HashSum,
 }
 
 impl IdempotencyKeys {
-    /// The outcome of a write at the time `now`; `None` if it is new.
-    pub(super) fn look_up(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
-        let Some(kept) = self.kept.get(&named.key) else {
-            // A new key needs capacity, or an old key that may be evicted for it.
-            if self.kept.len() < IDEMPOTENCY_KEYS_MAX {
-                return None;
-            }
-            return match self.by_age.get_min() {
-                Some((since, _)) if is_old(*since, IDEMPOTENCY_KEPT_MIN, now) => None,
-                Some(_) | None => Some(Outcome::KeysFull),
-            };
-        };
+    /// The outcome of a write; `None` if it is new.
+    pub(super) fn look_up(&self, named: &KeyedWriteId) -> Option<Outcome> {
+        let kept = self.find(&named.key)?.decode();
 
         // A retry gets the stored result. A different request must not use the same key.
         if kept.named.write == named.write && kept.named.batch == named.batch {
-            return Some(Outcome::Applied(kept.applied.clone()));
+            return Some(Outcome::Applied(kept.applied));
         }
         if named.batch.is_none() || kept.named.batch != named.batch {
             return Some(Outcome::Declined(Decline::IdempotencyKeyReused));
@@ -77,30 +77,69 @@ impl IdempotencyKeys {
         if may_overlap { Some(Outcome::Declined(Decline::Regrouped)) } else { None }
     }
 
-    /// Evicts some of the keys that have expired at `now`. The retention period is shorter if there
-    /// are too many.
-    pub(super) fn purge(&mut self, now: TimestampMs) {
-        let is_full = self.kept.len() >= IDEMPOTENCY_KEYS_MAX;
-        let retention = if is_full { IDEMPOTENCY_KEPT_MIN } else { IDEMPOTENCY_KEPT };
+    /// Whether the table can take a new key at `now` and stay within `memory_max` bytes. The first
+    /// [`IDEMPOTENCY_KEYS_ASSURED`] keys always fit, and so does one that replaces an expired key.
+    pub(super) fn has_capacity(&self, level: u8, now: TimestampMs, memory_max: u64) -> bool {
+        self.kept.len() < IDEMPOTENCY_KEYS_ASSURED
+            || (level >= KEEPS_ALL_LEVEL && self.memory < memory_max)
+            || self.oldest_expiry(level).is_some_and(|at| at < now)
+    }
 
-        for _ in 0..IDEMPOTENCY_KEYS_PURGED {
-            if self.kept.len() <= IDEMPOTENCY_KEYS_SPARED {
-                return;
-            }
+    /// Evicts up to `limit` of the keys that have expired at `now`.
+    pub(super) fn purge(&mut self, level: u8, now: TimestampMs, limit: usize) {
+        // The retention stays the same, even if the table ceases to be full meanwhile.
+        let retention_ms = self.retention_ms(level);
+        for _ in 0..limit {
             match self.by_age.get_min().cloned() {
-                Some((since, key)) if is_old(since, retention, now) => self.remove(&key),
+                Some((since, record))
+                    if self.kept.len() > IDEMPOTENCY_KEYS_SPARED
+                        && since.saturating_add(retention_ms) < now =>
+                {
+                    self.remove(&record);
+                }
                 Some(_) | None => return,
             }
         }
     }
 
+    /// Frees the memory of expired keys, also if no more writes have a key.
+    pub(in crate::store) fn expire(&mut self, level: u8, now: TimestampMs) {
+        if level >= KEEPS_ALL_LEVEL {
+            self.purge(level, now, PURGED_PER_EXPIRY);
+        }
+    }
+
+    /// When the leader should propose an entry for [`Self::expire`].
+    pub(super) fn next_purge(&self, level: u8) -> Option<TimestampMs> {
+        if level < KEEPS_ALL_LEVEL || self.kept.len() <= IDEMPOTENCY_KEYS_SPARED {
+            return None;
+        }
+        Some(self.oldest_expiry(level)?.saturating_add(PURGE_DELAY_MS))
+    }
+
+    fn oldest_expiry(&self, level: u8) -> Option<TimestampMs> {
+        let (since, _) = self.by_age.get_min()?;
+        Some(since.saturating_add(self.retention_ms(level)))
+    }
+
+    fn retention_ms(&self, level: u8) -> u64 {
+        let is_full = level < KEEPS_ALL_LEVEL && self.kept.len() >= IDEMPOTENCY_KEYS_ASSURED;
+        let retention = if is_full { KEPT_WHEN_FULL } else { IDEMPOTENCY_KEPT };
+        retention.as_secs() * 1000
+    }
+
     /// Remembers the result of a write.
-    pub(super) fn keep(&mut self, kept: KeyedWrite) {
-        self.remove(&kept.named.key);
-        self.hash.add(hash_of(&kept));
-        self.bytes += kept.bytes();
-        self.by_age.insert((kept.since, kept.named.key.clone()));
-        self.kept.insert(kept.named.key.clone(), kept);
+    pub(super) fn keep(&mut self, kept: &KeyedWrite) {
+        if let Some(earlier) = self.find(&kept.named.key).cloned() {
+            self.remove(&earlier);
+        }
+
+        let record = KeyRecord::new(kept);
+        self.hash.add(record.hash());
+        self.result_bytes += kept.bytes();
+        self.memory += record.memory();
+        self.by_age.insert((kept.since, record.clone()));
+        self.kept.insert(record);
 
         let kept = self.kept.len();
         let indexed = self.by_age.len();
@@ -110,15 +149,16 @@ impl IdempotencyKeys {
     /// Forgets the tokens of all records, because the partitioner changes. A record without tokens
     /// is copied with every range that moves.
     pub(in crate::store) fn forget_tokens(&mut self) {
-        for (_, mut kept) in self.kept.clone() {
+        for record in self.kept.clone() {
+            let mut kept = record.decode();
             kept.named.tokens.clear();
-            self.keep(kept);
+            self.keep(&kept);
         }
     }
 
     /// Records a write, merged with what is known about other sub-batches of the same batch.
     pub(super) fn add(&mut self, mut new: KeyedWrite) {
-        if let Some(kept) = self.kept.get(&new.named.key) {
+        if let Some(kept) = self.find(&new.named.key).map(KeyRecord::decode) {
             let is_other = new.named.batch.is_none() || kept.named.batch != new.named.batch;
             if is_other || kept.named == new.named {
                 return;
@@ -137,21 +177,26 @@ impl IdempotencyKeys {
             new.since = new.since.max(kept.since);
             new.applied.result = Err(Decline::AnswerNotKept);
         }
-        self.keep(new);
+        self.keep(&new);
     }
 
-    /// The memory that the results take beyond a fixed size, in bytes.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
+    /// The size of the results beyond a fixed one, in bytes.
+    pub(super) fn result_bytes(&self) -> u64 {
+        self.result_bytes
+    }
+
+    /// The memory of the table, in bytes.
+    pub(super) fn memory(&self) -> u64 {
+        self.memory
     }
 
     /// All records.
     pub(super) fn remembered(&self) -> impl Iterator<Item = Remembered> + '_ {
-        self.kept.values().cloned().map(Remembered::Key)
+        self.kept.iter().map(|record| Remembered::Key(record.decode()))
     }
 
     /// All records, by their keys.
-    pub(super) fn all(&self) -> &OrdMap<IdempotencyKey, KeyedWrite> {
+    pub(super) fn all(&self) -> &OrdSet<KeyRecord> {
         &self.kept
     }
 
@@ -166,33 +211,30 @@ impl IdempotencyKeys {
     }
 
     /// Restores a record.
-    pub(super) fn restore(&mut self, kept: KeyedWrite) -> Result<(), &'static str> {
-        // A move checks the limit before each part, so the table may exceed the limit by one part.
-        if self.kept.len() >= KEYS_WITH_MOVED_MAX + MOVED_ITEMS_MAX {
-            return Err("too many idempotency keys");
-        }
-        if self.kept.contains_key(&kept.named.key) {
+    pub(super) fn restore(&mut self, kept: &KeyedWrite) -> Result<(), &'static str> {
+        if self.find(&kept.named.key).is_some() {
             return Err("an idempotency key occurs twice");
         }
-
         self.keep(kept);
         Ok(())
     }
 
     /// Whether the table is too full even for keys that another group hands over.
-    pub(super) fn is_full(&self) -> bool {
-        self.kept.len() >= KEYS_WITH_MOVED_MAX
+    pub(super) fn refuses_moved(&self, level: u8) -> bool {
+        level < KEEPS_ALL_LEVEL && self.kept.len() >= 2 * IDEMPOTENCY_KEYS_ASSURED
     }
 
-    fn remove(&mut self, key: &IdempotencyKey) {
-        let Some(kept) = self.kept.remove(key) else { return };
-        self.hash.remove(hash_of(&kept));
-        self.bytes = subtract(self.bytes, kept.bytes());
-        self.by_age.remove(&(kept.since, kept.named.key));
+    fn find(&self, key: &IdempotencyKey) -> Option<&KeyRecord> {
+        let next = self.kept.get_next(&KeyRecord::before(key));
+        next.filter(|record| record.key() == key.as_str().as_bytes())
     }
-}
 
-fn is_old(since: TimestampMs, retention: Duration, now: TimestampMs) -> bool {
-    let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-    since.saturating_add(retention_ms) < now
+    fn remove(&mut self, record: &KeyRecord) {
+        let kept = record.decode();
+        self.kept.remove(record);
+        self.by_age.remove(&(kept.since, record.clone()));
+        self.hash.remove(record.hash());
+        self.result_bytes = subtract(self.result_bytes, kept.bytes());
+        self.memory = subtract(self.memory, record.memory());
+    }
 }

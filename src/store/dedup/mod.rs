@@ -6,23 +6,28 @@
 //! ten minutes. A clone takes O(1) and shares its content.
 
 pub(in crate::store) mod keys;
+pub(in crate::store) mod record;
 pub(in crate::store) mod sessions;
 
 #[cfg(test)]
 mod tests;
 
-use imbl::OrdMap;
+use imbl::OrdSet;
 use sagedb_base::invariant;
 use sagedb_base::knobs;
-use sagedb_base::limits::{KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES, TXN_ANSWERS_BYTES_MAX};
+use sagedb_base::limits::{
+    IDEMPOTENCY_KEYS_ASSURED, KEY_ANSWER_BYTES_MAX, REMEMBERED_OVERHEAD_BYTES,
+    TXN_ANSWERS_BYTES_MAX,
+};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
 use sagedb_protocol::output::{Applied, Output};
 use serde::{Deserialize, Serialize};
 
-use crate::store::dedup::keys::IdempotencyKeys;
 pub(crate) use crate::store::dedup::keys::hash_of_write;
+use crate::store::dedup::keys::{IdempotencyKeys, PURGED_PER_WRITE};
+use crate::store::dedup::record::KeyRecord;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Decline;
 use sagedb_types::ids::{Index, SessionId};
@@ -82,9 +87,20 @@ impl Dedup {
         self.sessions.look_up(write)
     }
 
-    /// As [`Dedup::look_up`], for a write with an idempotency key at the time `now`.
-    pub(crate) fn look_up_key(&self, named: &KeyedWriteId, now: TimestampMs) -> Option<Outcome> {
-        self.keys.look_up(named, now)
+    /// As [`Dedup::look_up`], for a write with an idempotency key.
+    pub(crate) fn look_up_key(&self, named: &KeyedWriteId) -> Option<Outcome> {
+        self.keys.look_up(named)
+    }
+
+    /// Whether a group with this level can remember a new idempotency key at `now`, if all of them may
+    /// take `memory_max` bytes.
+    pub(crate) fn can_add_key(&self, level: u8, now: TimestampMs, memory_max: u64) -> bool {
+        self.keys.has_capacity(level, now, memory_max)
+    }
+
+    /// When expired idempotency keys are due for removal.
+    pub(crate) fn next_purge(&self, level: u8) -> Option<TimestampMs> {
+        self.keys.next_purge(level)
     }
 
     /// Only the idempotency keys, in O(1).
@@ -109,7 +125,10 @@ impl Dedup {
 
     /// As [`Dedup::bound`], for a write with an idempotency key.
     pub(crate) fn bound_keyed(&self, applied: &Applied) -> Applied {
-        let free = TXN_ANSWERS_BYTES_MAX.saturating_sub(self.keys.bytes());
+        // The budget grows with a table that the leader's memory allows to grow.
+        let per_key = TXN_ANSWERS_BYTES_MAX / IDEMPOTENCY_KEYS_ASSURED as u64;
+        let budget = TXN_ANSWERS_BYTES_MAX.max(self.keys.count() * per_key);
+        let free = budget.saturating_sub(self.keys.result_bytes());
         bound(applied, KEY_ANSWER_BYTES_MAX.min(free))
     }
 
@@ -119,16 +138,17 @@ impl Dedup {
         named: KeyedWriteId,
         applied: Applied,
         now: TimestampMs,
+        level: u8,
     ) {
-        let is_duplicate = matches!(self.keys.look_up(&named, now), Some(Outcome::Applied(_)));
+        let is_duplicate = matches!(self.keys.look_up(&named), Some(Outcome::Applied(_)));
         invariant!(!is_duplicate, "the write with the key {:?} takes effect twice", named.key);
 
-        self.keys.purge(now);
+        self.keys.purge(level, now, PURGED_PER_WRITE);
         self.keys.add(KeyedWrite { named, since: now, applied });
     }
 
     /// The writes with idempotency keys.
-    pub(in crate::store) fn named(&self) -> &OrdMap<IdempotencyKey, KeyedWrite> {
+    pub(in crate::store) fn named(&self) -> &OrdSet<KeyRecord> {
         self.keys.all()
     }
 
@@ -141,13 +161,14 @@ impl Dedup {
         index: Index,
         now: TimestampMs,
         ahead_ms: i64,
+        level: u8,
     ) -> bool {
         // Every group keeps many old keys. Those of several groups would crowd out new ones.
         for _ in named {
-            self.keys.purge(now);
+            self.keys.purge(level, now, PURGED_PER_WRITE);
         }
 
-        if !named.is_empty() && self.keys.is_full() {
+        if !named.is_empty() && self.keys.refuses_moved(level) {
             return false;
         }
         if planted::bug(Bug::ForgetNames) {
@@ -164,7 +185,9 @@ impl Dedup {
 
     /// The memory that all results count for, in bytes.
     pub(crate) fn memory(&self) -> u64 {
-        self.count() * REMEMBERED_OVERHEAD_BYTES + self.sessions.bytes() + self.keys.bytes()
+        self.sessions.count() * REMEMBERED_OVERHEAD_BYTES
+            + self.sessions.bytes()
+            + self.keys.memory()
     }
 
     /// All records, in an order that [`Dedup::restore`] accepts.
@@ -182,7 +205,7 @@ impl Dedup {
         match record {
             Remembered::Session { session, used_min } => self.sessions.restore(session, used_min),
             Remembered::Slot { write, applied } => self.sessions.restore_slot(write, applied),
-            Remembered::Key(kept) => self.keys.restore(kept),
+            Remembered::Key(kept) => self.keys.restore(&kept),
         }
     }
 

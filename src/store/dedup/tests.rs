@@ -1,8 +1,8 @@
 //! The number of results that a group remembers is bounded.
 
 use sagedb_base::limits::{
-    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEPT_MIN, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_KEYS_SPARED,
-    MOVED_ITEMS_MAX, SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX,
+    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEYS_ASSURED, IDEMPOTENCY_KEYS_SPARED, MOVED_ITEMS_MAX,
+    SESSION_IDLE_MAX, SESSION_SLOTS_MAX, SESSIONS_MAX,
 };
 use sagedb_protocol::output::Output;
 use sagedb_types::error::Decline;
@@ -86,29 +86,54 @@ fn an_idle_session_ends_when_another_one_opens() {
 
 #[test]
 #[ignore = "slow"]
-fn the_number_of_idempotency_keys_is_bounded_and_old_ones_are_evicted() {
+fn below_level_7_a_full_table_evicts_keys_after_a_minute() {
     let mut dedup = Dedup::default();
-    for number in 0..IDEMPOTENCY_KEYS_MAX {
-        dedup.keys.keep(named(number, 1, number as u64));
+    for number in 0..IDEMPOTENCY_KEYS_ASSURED {
+        dedup.keys.keep(&named(number, 1, number as u64));
     }
-    let new = name(IDEMPOTENCY_KEYS_MAX, 7, None, 0);
-    let kept_ms = u64::try_from(IDEMPOTENCY_KEPT_MIN.as_millis()).expect("a short time");
-    assert_eq!(dedup.look_up_key(&new, kept_ms), Some(Outcome::KeysFull));
-    assert_eq!(dedup.look_up_key(&name(0, 7, None, 0), 0), Some(outcome(1)));
+    let new = name(IDEMPOTENCY_KEYS_ASSURED, 7, None, 0);
+    let kept_ms = u64::try_from(keys::KEPT_WHEN_FULL.as_millis()).expect("a short time");
+    assert!(!dedup.can_add_key(6, kept_ms, u64::MAX));
+    assert_eq!(dedup.look_up_key(&name(0, 7, None, 0)), Some(outcome(1)));
     assert_eq!(
-        dedup.look_up_key(&name(0, 8, None, 0), 0),
+        dedup.look_up_key(&name(0, 8, None, 0)),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused))
     );
     assert_eq!(restored(&dedup), dedup);
 
-    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "the oldest key can go");
-    dedup.remember_key(new, applied(2), kept_ms + 1);
-    assert!(!dedup.named().contains_key(&key(0)));
+    assert!(dedup.can_add_key(6, kept_ms + 1, 0), "the oldest key can go");
+    dedup.remember_key(new, applied(2), kept_ms + 1, 6);
+    assert_eq!(dedup.look_up_key(&name(0, 7, None, 0)), None);
     assert_eq!(
-        dedup.look_up_key(&name(1, 8, None, 0), 0),
+        dedup.look_up_key(&name(1, 8, None, 0)),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused))
     );
     assert_eq!(restored(&dedup), dedup);
+}
+
+#[test]
+#[ignore = "slow"]
+fn every_key_stays_for_ten_minutes_and_only_memory_limits_new_ones() {
+    let mut dedup = Dedup::default();
+    let kept_ms = IDEMPOTENCY_KEPT.as_secs() * 1000;
+    for number in 0..IDEMPOTENCY_KEYS_ASSURED {
+        assert!(dedup.can_add_key(7, 0, 0), "key {number} needs no memory");
+        dedup.remember_key(name(number, 7, None, 0), applied(1), 0, 7);
+    }
+    assert!(!dedup.can_add_key(7, kept_ms, dedup.memory()));
+    assert!(dedup.can_add_key(7, kept_ms, dedup.memory() + 1));
+
+    dedup.remember_key(name(usize::MAX, 7, None, 0), applied(2), kept_ms, 7);
+    dedup.keys.expire(7, kept_ms);
+    assert_eq!(dedup.look_up_key(&name(0, 7, None, 0)), Some(outcome(1)));
+    assert_eq!(restored(&dedup), dedup);
+
+    // The memory comes back without further writes.
+    assert!(dedup.can_add_key(7, kept_ms + 1, 0));
+    while let Some(due) = dedup.next_purge(7) {
+        dedup.keys.expire(7, due);
+    }
+    assert_eq!(dedup.count(), IDEMPOTENCY_KEYS_SPARED as u64);
 }
 
 /// A clock that is years ahead makes all keys look old.
@@ -116,13 +141,13 @@ fn the_number_of_idempotency_keys_is_bounded_and_old_ones_are_evicted() {
 fn the_newest_keys_stay_however_old_they_look() {
     let mut dedup = Dedup::default();
     for number in 0..IDEMPOTENCY_KEYS_SPARED + 20 {
-        dedup.keys.keep(named(number, 1, number as u64));
+        dedup.keys.keep(&named(number, 1, number as u64));
     }
     for _ in 0..20 {
-        dedup.keys.purge(u64::MAX);
+        dedup.keys.purge(7, u64::MAX, 8);
     }
-    assert_eq!(dedup.look_up_key(&name(19, 7, None, 0), 0), None);
-    assert_eq!(dedup.look_up_key(&name(20, 7, None, 0), 0), Some(outcome(1)));
+    assert_eq!(dedup.look_up_key(&name(19, 7, None, 0)), None);
+    assert_eq!(dedup.look_up_key(&name(20, 7, None, 0)), Some(outcome(1)));
     assert_eq!(dedup.count(), IDEMPOTENCY_KEYS_SPARED as u64);
 }
 
@@ -136,19 +161,18 @@ fn old_keys_of_other_groups_leave_capacity_for_new_ones() {
         let numbers = part * MOVED_ITEMS_MAX..(part + 1) * MOVED_ITEMS_MAX;
         numbers.map(|number| named(number, 1, since)).collect()
     };
-    let parts = 2 * IDEMPOTENCY_KEYS_MAX / MOVED_ITEMS_MAX;
+    let parts = 2 * IDEMPOTENCY_KEYS_ASSURED / MOVED_ITEMS_MAX;
     for number in 0..parts + 10 {
-        assert!(dedup.copy(&part(number, 0), 2, kept_ms + 1, 0), "part {number}");
+        assert!(dedup.copy(&part(number, 0), 2, kept_ms + 1, 0, 6), "part {number}");
     }
-    let new = name(usize::MAX, 7, None, 0);
-    assert_eq!(dedup.look_up_key(&new, kept_ms + 1), None, "the table is not full");
+    assert!(dedup.can_add_key(6, kept_ms + 1, 0), "the table is not full");
 
     // Newer ones stay, and what the last part adds can be read again.
-    dedup.keys.keep(named(usize::MAX, 1, kept_ms));
+    dedup.keys.keep(&named(usize::MAX, 1, kept_ms));
     let taken =
-        (parts..3 * parts).find(|number| !dedup.copy(&part(*number, kept_ms), 2, kept_ms, 0));
+        (parts..3 * parts).find(|number| !dedup.copy(&part(*number, kept_ms), 2, kept_ms, 0, 6));
     assert!(taken.is_some_and(|last| last > parts), "{taken:?}");
-    assert!(dedup.count() > 2 * IDEMPOTENCY_KEYS_MAX as u64);
+    assert!(dedup.count() > 2 * IDEMPOTENCY_KEYS_ASSURED as u64);
     assert_eq!(restored(&dedup), dedup);
 }
 
@@ -158,39 +182,42 @@ fn a_sub_batch_is_executed_once_wherever_its_keys_meet() {
     let mut met = Dedup::default();
     for token in 1..=2 {
         let part = name(0, token, Some(5), token);
-        assert_eq!(met.look_up_key(&part, 0), None, "no shard has executed it");
+        assert_eq!(met.look_up_key(&part), None, "no shard has executed it");
         let write = KeyedWrite { named: part, since: 0, applied: applied(1) };
         // The copy contains a duplicate.
-        assert!(met.copy(&[write.clone(), write], 5, 0, 0));
+        assert!(met.copy(&[write.clone(), write], 5, 0, 0, 7));
     }
     for token in 1..=2 {
         let part = name(0, token, Some(5), token);
-        assert_eq!(met.look_up_key(&part, 0), Some(Outcome::Declined(Decline::Regrouped)));
+        assert_eq!(met.look_up_key(&part), Some(Outcome::Declined(Decline::Regrouped)));
     }
-    assert_eq!(met.look_up_key(&name(0, 3, Some(5), 3), 0), None, "a third part");
+    assert_eq!(met.look_up_key(&name(0, 3, Some(5), 3)), None, "a third part");
     for (other, what) in [(None, "not a batch"), (Some(6), "another batch")] {
         let other = name(0, 3, other, 3);
         assert_eq!(
-            met.look_up_key(&other, 0),
+            met.look_up_key(&other),
             Some(Outcome::Declined(Decline::IdempotencyKeyReused)),
             "{what}"
         );
     }
     let mut same_part = Dedup::default();
-    same_part.keys.keep(KeyedWrite {
+    same_part.keys.keep(&KeyedWrite {
         named: name(0, 1, Some(5), 1),
         since: 0,
         applied: applied(1),
     });
     let other = name(0, 1, Some(6), 1);
     assert_eq!(
-        same_part.look_up_key(&other, 0),
+        same_part.look_up_key(&other),
         Some(Outcome::Declined(Decline::IdempotencyKeyReused)),
         "another batch"
     );
     assert_eq!(restored(&met), met);
     let has_both = |named: &KeyedWrite| named.named.tokens.len() == 2;
-    assert!(met.named().values().all(has_both), "so that it moves on with either key");
+    assert!(
+        met.named().iter().all(|record| has_both(&record.decode())),
+        "so that it moves on with either key"
+    );
 }
 
 /// If this fails, a group mistakes retries of earlier writes for different writes.

@@ -23,11 +23,11 @@ use sagedb_types::ids::{Index, LogId};
 use tokio::sync::oneshot;
 
 use crate::store::disk::FileLoss;
-use crate::store::wal::{Done, reader};
 use crate::store::wal::segments::format::WalRecord;
 use crate::store::wal::shared_state::{
     FileStep, IndexChange, LogState, SharedWal, StoredSegment, WalRequest,
 };
+use crate::store::wal::{Done, reader};
 
 /// The files of an open log. Only one task at a time may check or change them.
 pub struct LogFiles<'a> {

@@ -137,7 +137,8 @@ impl ReadLog {
 
         batches.into_iter().map(move |(BatchPosition { segment, offset }, until)| {
             let wanted = std::mem::replace(&mut next, until)..until;
-            let segment = Segment::of_batch(&*self.disk, self.recovery.path(segment), segment, offset)?;
+            let segment =
+                Segment::of_batch(&*self.disk, self.recovery.path(segment), segment, offset)?;
             segment.read_entries(offset, &wanted)
         })
     }
@@ -261,16 +262,13 @@ type SegmentFiles = BTreeMap<u64, StoredSegment>;
 
 /// Truncates a torn batch, removes the segments after the end, and syncs the end of the log.
 /// Returns the segments of the log.
-fn clean_up(
-    options: &WalOptions,
-    recovery: &Recovery,
-    end: WalEnd,
-) -> io::Result<SegmentFiles> {
+fn clean_up(options: &WalOptions, recovery: &Recovery, end: WalEnd) -> io::Result<SegmentFiles> {
     let disk = &options.disk;
     let mut files = SegmentFiles::new();
     let mut unused = Vec::new();
     for found in &recovery.segments {
-        let segment = Segment::open(&**disk, recovery.path(found.number), found.number, found.identity)?;
+        let segment =
+            Segment::open(&**disk, recovery.path(found.number), found.number, found.identity)?;
         if found.has_remains {
             warn!(
                 segment = %segment.path().display(),

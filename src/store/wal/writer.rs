@@ -29,7 +29,9 @@ use crate::store::wal::segments::names::{self, Extension};
 use crate::store::wal::segments::next::NextSegment;
 use crate::store::wal::segments::sync_marker::SyncMarker;
 use crate::store::wal::segments::{START, Segment};
-use crate::store::wal::shared_state::{FileStep, IndexChange, SharedWal, StoredSegment, WalRequest};
+use crate::store::wal::shared_state::{
+    FileStep, IndexChange, SharedWal, StoredSegment, WalRequest,
+};
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 

@@ -8,8 +8,8 @@ mod unfinished;
 use std::collections::BTreeMap;
 use std::fs;
 
-use sagedb_protocol::versions::OLDEST;
 use redis::{Commands, cmd};
+use sagedb_protocol::versions::OLDEST;
 use serde_json::{Value as Json, json};
 
 use crate::archive::until_archived;

@@ -28,8 +28,8 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::RemoteArgs;
-use crate::keys::process_tree::ProcessTree;
 use crate::hidden_arguments::HIDDEN_ARGUMENTS;
+use crate::keys::process_tree::ProcessTree;
 use crate::output::{complain, end_progress, escaped, show_progress};
 use crate::signals::is_ignored;
 

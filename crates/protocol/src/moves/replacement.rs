@@ -39,7 +39,6 @@ pub const FENCED_MAX: usize = 4096;
 /// The most transactions that one [`Inquiry`] asks about.
 pub const INQUIRED_TXNS_MAX: usize = 16 * OPEN_TXNS_MAX;
 
-
 /// One step of a replacement. Each is idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ReplaceStep {

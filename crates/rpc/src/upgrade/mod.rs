@@ -142,7 +142,8 @@ impl Upgrader {
         let (response, driver) = send(socket, request).await?;
 
         let is_proved = claim.is_some_and(|claim| claim.is_confirmed_by(response.headers()));
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS && secret.is_required && !is_proved {
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS && secret.is_required && !is_proved
+        {
             return Err(format!("it has not proved the peers' secret; {SECRET_MISMATCH}").into());
         }
         Ok((response, driver))

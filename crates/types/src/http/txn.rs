@@ -322,7 +322,9 @@ impl OpBody {
             Write::Touch { lifetime: Lifetime::Forever } => {
                 Self { ttl: Some("none".to_owned()), ..bare(OpName::Touch, key) }
             }
-            Write::AddScore { .. } | Write::Restore { .. } | Write::RestorePage { .. } => return None,
+            Write::AddScore { .. } | Write::Restore { .. } | Write::RestorePage { .. } => {
+                return None;
+            }
         })
     }
 }

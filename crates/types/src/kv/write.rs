@@ -145,9 +145,11 @@ impl Write {
     /// Whether the write can add data, so that it is refused if memory is full.
     pub fn grows(&self) -> bool {
         match self {
-            Self::Put { .. } | Self::Restore { .. } | Self::RestorePage { .. } | Self::Add { .. } | Self::AddScore { .. } => {
-                true
-            }
+            Self::Put { .. }
+            | Self::Restore { .. }
+            | Self::RestorePage { .. }
+            | Self::Add { .. }
+            | Self::AddScore { .. } => true,
             Self::Delete | Self::Touch { .. } => false,
         }
     }

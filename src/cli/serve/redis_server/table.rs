@@ -186,7 +186,10 @@ fn check_form(Directive { name, values, .. }: &Directive) -> anyhow::Result<Mean
     // In `--appendonly $UNSET --requirepass secret`, the password must not be ignored.
     let words: Vec<&str> = values.iter().flat_map(|value| value.split_whitespace()).collect();
     let is_ignored = matches!(meaning, Persistence | Tuning | Tls(_));
-    ensure!(!is_ignored || !words.iter().any(|word| word.starts_with("--")), "its value is missing");
+    ensure!(
+        !is_ignored || !words.iter().any(|word| word.starts_with("--")),
+        "its value is missing"
+    );
 
     let are_numbers = |words: &[&str]| words.iter().all(|word| word.parse::<f64>().is_ok());
     let (is_valid, expected) = match name.as_str() {

@@ -210,7 +210,8 @@ fn copy(
     let salvaged = state.lost.as_mut().map(|lost| without_lost(Arc::make_mut(lost), copied));
     let copied = salvaged.as_ref().unwrap_or(copied);
     let items = assemble(state, copied, incoming.ahead_ms).map_err(|_| Refusal::NotNow)?;
-    if !state.dedup.copy(&copied.named, current_index(state), state.clock, incoming.ahead_ms) {
+    let index = current_index(state);
+    if !state.dedup.copy(&copied.named, index, state.clock, incoming.ahead_ms, state.level) {
         return Err(Refusal::NotNow);
     }
 

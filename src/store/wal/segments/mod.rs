@@ -61,7 +61,11 @@ pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 
 impl Segment {
     /// Creates a segment and reserves its space, durably.
-    pub(crate) fn create(options: &WalOptions, number: u64, extension: Extension) -> io::Result<Self> {
+    pub(crate) fn create(
+        options: &WalOptions,
+        number: u64,
+        extension: Extension,
+    ) -> io::Result<Self> {
         let disk = &*options.disk;
         let path = extension.path(&options.dir, number);
         let temp = path.with_extension("tmp");

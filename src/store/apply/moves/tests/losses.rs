@@ -3,10 +3,8 @@
 //! The lost group may only be cut off. So its driver goes on, and so do the others, between any two
 //! steps of the replacement.
 
-use sagedb_protocol::moves::replacement::{
-    Holdings, ReplaceStep, lost_ranges, moves_to_lost,
-};
 use sagedb_protocol::backup::version_base;
+use sagedb_protocol::moves::replacement::{Holdings, ReplaceStep, lost_ranges, moves_to_lost};
 
 use super::*;
 
