@@ -38,6 +38,12 @@ pub(crate) enum Nemesis {
     Mix,
     /// Upgrade the servers one by one (see `--old-sage`), roll one back and forward, and finalize.
     Upgrade,
+    /// Delete the files of running replicas, and then stop them all.
+    DeleteFiles,
+    /// Start a follower from an older copy of its disk.
+    RollBack,
+    /// Freeze and kill a node that has blocked workers, while jobs arrive.
+    DeadWorkers,
     /// Write large values until the servers refuse writes.
     FullMemory,
     /// Fill one disk or all (needs the right to mount, as under `unshare -rm`).

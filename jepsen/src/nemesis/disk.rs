@@ -1,26 +1,31 @@
-//! Disk faults: a disk is wiped, or bytes on it are corrupted.
+//! Disk faults: a disk is wiped or rolled back, its bytes are corrupted, or its files are deleted.
 //!
 //! A group may lose one copy of its data, but not two. So only one disk fails at a time, in groups
 //! of three or more, and only while all other replicas are up to date. The next fault waits until
 //! the replica has caught up. The disk of a node holds a replica of each group.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use checker::anomaly::{Anomaly, Kind};
-use checker::names::group_name;
+use checker::names::{group_name, name_of};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rustix::process::Signal;
+use tokio::time::sleep;
 
 use crate::cluster::Replica;
 use crate::model::fault::{Effect, Fault};
 use crate::model::setup::Nemesis;
-use crate::nemesis::context::{Context, WHOLE_MAX};
+use crate::nemesis::context::{Context, WHOLE_MAX, until};
 
 /// Smaller groups have no majority without one of their disks.
 const REPLICAS_MIN: usize = 3;
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+/// How long a replica may take to notice that its files are gone.
+const NOTICE_MAX: Duration = Duration::from_secs(1);
 
 /// Deletes the disk of a process, whose replicas must rejoin as new members.
 pub(super) async fn wipe(context: &Context, mut rng: StdRng) -> Result<()> {
@@ -79,11 +84,104 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
+/// Deletes the logs or all files of a group's running replicas. Then stops all of them: at once with
+/// SIGTERM, or with SIGKILL once they have had time to notice. No write may be lost.
+pub(super) async fn delete_files(context: &Context, mut rng: StdRng) -> Result<()> {
+    let cluster = &context.cluster;
+    let group = rng.random_range(0..cluster.layout.groups());
+    let victims = cluster.layout.group(group);
+    if !context.are_whole(victims.start, WHOLE_MAX).await {
+        context.skip(Nemesis::DeleteFiles, group, "its group is not whole".into());
+        return Ok(());
+    }
+
+    let folder = if rng.random_bool(0.5) { "wal" } else { "" };
+    let what = format!("delete {}/{folder} on all its disks", group_name(group));
+    let mut fault = context.begin(Nemesis::DeleteFiles, cluster.layout.affected(group), what);
+    fault.down = Some(context.servers_in(&victims.clone().collect::<Vec<_>>()));
+    for replica in cluster.layout.replicas_of(group) {
+        // The replica may create or remove a file meanwhile.
+        let path = cluster.replica_data(replica).join(folder);
+        Command::new("find").arg(path).args(["-type", "f", "-delete"]).output()?;
+    }
+
+    if rng.random_bool(0.5) {
+        sleep(NOTICE_MAX).await;
+        let are_durable = || async {
+            let statuses = cluster.group_status(group).await;
+            statuses.iter().flatten().all(|status| status.lost_files.is_none())
+        };
+        until(CATCH_UP_MAX, are_durable).await;
+    } else {
+        for at in victims.clone() {
+            cluster.allow_exit(at);
+            cluster.signal(at, Signal::TERM);
+        }
+        for at in victims.clone() {
+            cluster.until_exit(at, CATCH_UP_MAX).await;
+        }
+    }
+
+    for at in victims.clone() {
+        cluster.kill(at);
+    }
+    for at in victims.clone() {
+        cluster.start_one(at)?;
+        cluster.forbid_exit(at);
+    }
+    expect_recovery(context, victims.start, fault).await;
+    Ok(())
+}
+
+/// Starts a process from an older copy of its disk, as after the restore of a VM. Its replicas must
+/// catch up with their leaders, which stay in office meanwhile.
+pub(super) async fn roll_back(context: &Context, mut rng: StdRng) -> Result<()> {
+    let Some((Replica { process: victim, .. }, fault)) =
+        begin(context, Nemesis::RollBack, &mut rng).await
+    else {
+        return Ok(());
+    };
+
+    let cluster = &context.cluster;
+    let data = cluster.data(victim);
+    let copy = data.with_extension("copy");
+    let copied = Command::new("cp").arg("-a").args([&data, &copy]).status()?;
+    ensure!(copied.success(), "can't copy {}", data.display());
+    cluster.start_one(victim)?;
+
+    // An election with a replica that was rolled back could lose writes, as one without its disk.
+    let mut is_safe = caught_up(context, victim).await;
+    cluster.kill(victim);
+    for Replica { group, .. } in cluster.layout.replicas_in(victim) {
+        is_safe &= until(WHOLE_MAX, || async { cluster.leader(group).await.is_some() }).await;
+    }
+
+    if is_safe {
+        std::fs::remove_dir_all(&data)?;
+        std::fs::rename(&copy, &data)?;
+    } else {
+        std::fs::remove_dir_all(&copy)?;
+    }
+    cluster.start_one(victim)?;
+    expect_recovery(context, victim, fault).await;
+    Ok(())
+}
+
+/// Ends a fault once the groups of a process are whole again, or reports that they are not.
+async fn expect_recovery(context: &Context, process: usize, fault: Fault) {
+    if !caught_up(context, process).await {
+        let detail = format!("not all replicas have caught up after \"{}\"", fault.what);
+        let name = context.cluster.name(process);
+        context.recorder.report(Anomaly::new(Kind::NotRecovered, name, detail, []));
+    }
+    context.end(fault, Effect::Observed);
+}
+
 /// Kills the process of a replica if its disk can be spared; otherwise reports a skipped fault.
 async fn begin(context: &Context, nemesis: Nemesis, rng: &mut StdRng) -> Option<(Replica, Fault)> {
     let group = rng.random_range(0..context.cluster.layout.groups());
     let (victim, leader) = context.victim(group, rng).await;
-    let verb = if nemesis == Nemesis::Wipe { "wipe" } else { "corrupt" };
+    let verb = name_of(&nemesis);
     let what = format!("{verb} {}", context.describe(victim, group, leader));
 
     let large = context.cluster.layout.group(group).len() >= REPLICAS_MIN;
@@ -114,7 +212,7 @@ async fn caught_up(context: &Context, victim: usize) -> bool {
 /// Truncates the log or the newest snapshot, or flips a bit in it; `None` if there is nothing.
 fn corrupt_file(data: &Path, rng: &mut StdRng) -> Result<Option<String>> {
     // The last segment may be prepared, but still unused.
-    let log = files(&data.join("wal"), "log").filter(|segment| has_batches(segment)).max();
+    let log = files(&data.join("wal"), "seg").filter(|segment| has_batches(segment)).max();
     let snapshot = files(&data.join("snapshot"), "snap").max().filter(|_| rng.random_bool(0.4));
     let Some(file) = snapshot.or(log) else { return Ok(None) };
 

@@ -44,6 +44,14 @@ const PAUSE: Range<Duration> = Duration::from_millis(300)..Duration::from_secs(2
 const WARM_UP: Duration = Duration::from_secs(6);
 /// The time after a fault for an election, for that throughput to recover, and to measure it.
 const RECOVERY: Duration = Duration::from_secs(19);
+/// The nemeses whose faults overlap with no other.
+const SOLITARY: [Nemesis; 5] = [
+    Nemesis::Wipe,
+    Nemesis::Corrupt,
+    Nemesis::DeleteFiles,
+    Nemesis::RollBack,
+    Nemesis::DeadWorkers,
+];
 /// The nemeses that limit a resource. One is active at a time, so that a reaction has one cause.
 const LIMITS: [Nemesis; 5] = [
     Nemesis::FullMemory,
@@ -131,7 +139,7 @@ async fn inject(
         let drawn = nemeses[rng.random_range(0..nemeses.len())];
         // Each fault has its own generator, so that its course does not change later faults.
         let rng_of_fault = StdRng::seed_from_u64(rng.random());
-        if matches!(drawn, Nemesis::Wipe | Nemesis::Corrupt) {
+        if SOLITARY.contains(&drawn) {
             let _alone = disks.write().await;
             strike(&context, drawn, rng_of_fault).await?;
         } else {
@@ -175,6 +183,9 @@ async fn strike(context: &Context, nemesis: Nemesis, rng: StdRng) -> Result<()> 
         Nemesis::Slow => links::slow(context, rng).await,
         Nemesis::Wipe => disk::wipe(context, rng).await,
         Nemesis::Corrupt => disk::corrupt(context, rng).await,
+        Nemesis::DeleteFiles => disk::delete_files(context, rng).await,
+        Nemesis::RollBack => disk::roll_back(context, rng).await,
+        Nemesis::DeadWorkers => process::kill_with_workers(context, rng).await,
         Nemesis::Clock => clock::skew(context, rng).await,
         Nemesis::Members => members::change(context, rng).await,
         Nemesis::Grow => grow::change(context, rng).await,

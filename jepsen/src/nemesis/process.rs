@@ -7,11 +7,14 @@ use anyhow::Result;
 use checker::anomaly::{Anomaly, Kind};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use redis::{Value, cmd};
 use rustix::process::Signal;
+use tokio::time::sleep;
 
+use crate::client::RedisClient;
 use crate::model::fault::Effect;
 use crate::model::setup::{Nemesis, Target};
-use crate::nemesis::context::{Context, until};
+use crate::nemesis::context::{Context, WHOLE_MAX, until};
 
 const DOWN: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(2_500);
 /// How long a process is stopped: longer than two election timeouts.
@@ -20,6 +23,11 @@ const PAUSED: Range<Duration> = Duration::from_millis(2_200)..Duration::from_sec
 const SERVE_MAX: Duration = Duration::from_secs(10);
 const STOP_MAX: Duration = Duration::from_secs(30);
 const READY_MAX: Duration = Duration::from_secs(3);
+/// The workers that wait at a node when it dies, and the pause between the jobs for them.
+const WORKERS: i64 = 25;
+const JOB_INTERVAL: Duration = Duration::from_millis(20);
+/// More jobs than this are not in flight within a few round trips, even on a busy machine.
+const LOST_JOBS_MAX: i64 = WORKERS / 2;
 
 /// Kills one process of a group, mostly the leader's, or a majority, the group, or all groups.
 pub(super) async fn kill(context: &Context, mut rng: StdRng) -> Result<()> {
@@ -138,6 +146,55 @@ pub(super) async fn coordinator(context: &Context, mut rng: StdRng) -> Result<()
         cluster.start_one(at)?;
     }
     context.end(fault, if struck == 0 { Effect::Skipped } else { Effect::Observed });
+    Ok(())
+}
+
+/// Silences a coordinator that has workers in `BRPOP`, as if its machine had died, and pushes jobs
+/// through another one. Only the jobs that are in flight at that moment may be lost.
+pub(super) async fn kill_with_workers(context: &Context, mut rng: StdRng) -> Result<()> {
+    let cluster = &context.cluster;
+    let servers = cluster.servers();
+    let at = rng.random_range(0..servers.coordinators.len());
+    let victim = cluster.layout.coordinators().start + at;
+    let other = (at + 1) % servers.coordinators.len();
+    if other == at || !context.are_whole(victim, WHOLE_MAX).await {
+        context.skip(Nemesis::DeadWorkers, 0, "no other coordinator serves".into());
+        return Ok(());
+    }
+
+    let queue = format!("dead-workers-{}", rng.random::<u32>());
+    let at_victim = RedisClient::new(&servers.coordinators[at], &servers.access)?;
+    let mut workers = Vec::new();
+    for _ in 0..WORKERS {
+        workers.extend(at_victim.send_without_reading(cmd("BRPOP").arg(&queue).arg(0)).await);
+    }
+    sleep(JOB_INTERVAL * 10).await;
+
+    let what = format!("kill {} with {} workers", cluster.name(victim), workers.len());
+    let mut fault = context.begin(Nemesis::DeadWorkers, None, what);
+    fault.down = Some(context.servers_in(&[victim]));
+    cluster.signal(victim, Signal::STOP);
+
+    let mut producer = RedisClient::new(&servers.coordinators[other], &servers.access)?;
+    let mut pushed = 0;
+    for job in 0..WORKERS {
+        let push = producer.command(cmd("LPUSH").arg(&queue).arg(job).take(), true);
+        pushed += i64::from(push.await.is_ok());
+        sleep(JOB_INTERVAL).await;
+    }
+
+    cluster.kill(victim);
+    let left = producer.command(cmd("LLEN").arg(&queue).take(), false).await;
+    if let Ok(Value::Int(left)) = left
+        && pushed - left > LOST_JOBS_MAX
+    {
+        let detail = format!("{} of {pushed} jobs went to a dead node", pushed - left);
+        context.recorder.report(Anomaly::new(Kind::QueueBroken, &queue, detail, []));
+    }
+
+    producer.command(cmd("DEL").arg(&queue).take(), true).await.ok();
+    cluster.start_one(victim)?;
+    context.end(fault, Effect::Observed);
     Ok(())
 }
 

@@ -20,6 +20,7 @@ const report = (() => {
     "full-memory": "#d9823b", "full-disk": "#5f7fa8", "slow-readers": "#6fae8f",
     distance: "#4d8fb3", dns: "#a66fc4", "large-packets": "#c4703f", "slow-disks": "#8a6d3b", "thin-links": "#3f8f8f",
     "busy-neighbors": "#7f8f3f", "hung-disks": "#8f4f5f",
+    "delete-files": "#a8683f", "roll-back": "#6f5fa8", "dead-workers": "#b05f7f",
   };
   const actions = {
     read: "#8cc3ea", write: "#2f7fca", cas: "#2a9d8f", delete: "#7a8794", append: "#5b8e3e", transfer: "#b0722e",
