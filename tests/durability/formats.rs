@@ -11,6 +11,7 @@ use serde_json::Value as Json;
 
 use crate::archive::start_node;
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::{World, redis};
 
 fn releases() -> Vec<PathBuf> {
@@ -117,6 +118,59 @@ async fn the_archive_of_every_release_has_all_its_keys() {
             let node = start_node(&mut world, "").await;
             world.sage(&node.url, &["restore", "archive"]).await.exited(0);
             assert_indexes_work(&node.url);
+        }
+    }
+}
+
+/// The samples of this name that `tests/releases/add-failures` has made.
+fn samples(name: &str) -> Vec<String> {
+    let paths = releases().into_iter().map(|release| release.join(format!("{name}.tar.gz")));
+    let samples: Vec<_> = paths.filter(|path| path.exists()).collect();
+    assert!(!samples.is_empty());
+    samples.iter().map(|path| format!("tar xzf '{}'", path.display())).collect()
+}
+
+#[tokio::test]
+async fn an_encrypted_archive_of_a_release_has_all_its_keys() {
+    for unpack in samples("encrypted-archive") {
+        let restore = format!("{unpack} && sage restore archive --archive-key archive.key --to -");
+        assert_eq!(items(&World::new().shell("", &restore).await.exited(0), &[]).len(), 100);
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_cluster_that_a_release_has_left_after_a_failure_has_all_its_keys() {
+    for name in ["fence", "move", "transaction"] {
+        for unpack in samples(name) {
+            let mut world = World::new();
+            world.shell("", &unpack).await.exited(0);
+
+            // The shard that was replaced runs again, and must be ignored.
+            let mut shards = Vec::new();
+            for data in ["red", "green", "fenced"] {
+                if world.directory().join(data).exists() {
+                    let port = world.port();
+                    let args = ["shard", "--port", &port.to_string(), "--data", data, "--moved"];
+                    shards.push(world.server(port, &args));
+                }
+            }
+            shards.iter_mut().for_each(|shard| shard.start().expect("it can be started"));
+            let mut coordinator = world.coordinator(shards.iter().map(|shard| shard.url.clone()));
+            world.start(&mut coordinator).await;
+            world.sage(&coordinator.url, &["ring", "add", &shards[1].url]).await;
+
+            let keys: Vec<_> = (1..=100).map(|number| format!("key-{number}")).collect();
+            let values: Vec<String> = until("all keys can be read", async || {
+                let values = cmd("MGET").arg(&keys).query(&mut redis(&coordinator.url));
+                values.map_err(|error| error.to_string())
+            })
+            .await;
+            for (number, value) in (1..).zip(&values) {
+                let expected =
+                    if name == "transaction" { values[0].clone() } else { number.to_string() };
+                assert_eq!(value.trim_start_matches('\0'), expected, "{name}: key {number}");
+            }
         }
     }
 }
