@@ -15,11 +15,11 @@ use crate::common::load::Load;
 use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::World;
-use crate::durability::disk::{files, flip};
+use crate::durability::disk::{files, flip, segments};
 
 /// Flips a bit in the first batch of the log.
 fn corrupt_log(data: &Path) {
-    flip(&files(data, "wal", "log")[0], 4096 + 40);
+    flip(&segments(data)[0], 4096 + 40);
 }
 
 fn corrupt_snapshot(data: &Path) {
@@ -28,7 +28,7 @@ fn corrupt_snapshot(data: &Path) {
 }
 
 fn delete_log(data: &Path) {
-    for file in files(data, "wal", "log") {
+    for file in segments(data) {
         fs::remove_file(file).expect("the file exists");
     }
 }
@@ -249,7 +249,7 @@ async fn long_run_random_corruption_while_another_replica_is_down_loses_nothing(
 
 /// A random byte of the log, a snapshot or the mark, up to the last byte that is not zero.
 fn random_byte(data: &Path, random: &mut StdRng) -> (PathBuf, u64) {
-    let mut paths = files(data, "wal", "log");
+    let mut paths = segments(data);
     paths.extend(files(data, "snapshot", "snap"));
     paths.push(data.join("wal/synced"));
     let path = paths.swap_remove(random.random_range(0..paths.len()));

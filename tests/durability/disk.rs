@@ -14,6 +14,14 @@ pub(crate) fn files(data: &Path, part: &str, extension: &str) -> Vec<PathBuf> {
     paths
 }
 
+/// The segments of a replica's log, in order. Those of a new replica still end in `.log` for a moment.
+pub(crate) fn segments(data: &Path) -> Vec<PathBuf> {
+    let mut paths = [files(data, "wal", "log"), files(data, "wal", "seg")].concat();
+    paths.retain(|path| !path.ends_with("0.log"));
+    paths.sort();
+    paths
+}
+
 /// Flips one bit of the byte at `offset`.
 pub(crate) fn flip(path: &Path, offset: u64) {
     let file = fs::OpenOptions::new().read(true).write(true).open(path).expect("the file exists");

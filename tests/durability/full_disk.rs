@@ -14,7 +14,7 @@ use crate::common::http::Http;
 use crate::common::tools::with_mounts;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
-use crate::durability::disk::files;
+use crate::durability::disk::segments;
 
 /// A value of `--min-free-disk` that is more than any disk has.
 const FULL: &str = "1000000GiB";
@@ -272,7 +272,7 @@ fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
         assert!(!group.log(0).contains("No space left on device"), "{}", group.log(0));
         cmd("FLUSHALL").exec(&mut client).expect("flushed");
         until("the log is purged", async || {
-            let segments = files(&group.data(0), "wal", "log").len();
+            let segments = segments(&group.data(0)).len();
             if (1..=3).contains(&segments) { Ok(()) } else { Err(format!("{segments} segments")) }
         })
         .await;

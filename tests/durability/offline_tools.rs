@@ -8,7 +8,7 @@ use serde_json::Value as Json;
 use crate::common::command::exit_code;
 use crate::common::group::Group;
 use crate::common::world::World;
-use crate::durability::disk::{files, flip};
+use crate::durability::disk::{files, flip, segments};
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("the path is UTF-8")
@@ -61,7 +61,7 @@ async fn intact_data_is_reported_as_intact_and_not_changed() {
     let mut group = killed(&mut world, 5).await;
     let data = group.data(0);
     let logs = || -> Vec<Vec<u8>> {
-        let logs = files(&data, "wal", "log");
+        let logs = segments(&data);
         logs.iter().map(|path| std::fs::read(path).expect("the file exists")).collect()
     };
     let before = logs();
@@ -91,7 +91,7 @@ async fn corruption_in_the_last_batch_is_not_reported_as_a_torn_write() {
     let group = killed(&mut world, 3).await;
     let data = group.data(0);
     let last = check(&world, &data, 0).await["log"]["last"]["index"].as_u64().expect("an index");
-    let segment = files(&data, "wal", "log").remove(0);
+    let segment = segments(&data).remove(0);
     flip(&segment, batch_of(&world, &segment, last).await + 30);
     let report = check(&world, &data, 1).await;
     assert_eq!(report["notes"].as_array().map(Vec::len), Some(0), "{report}");
@@ -101,7 +101,7 @@ async fn corruption_in_the_last_batch_is_not_reported_as_a_torn_write() {
 async fn a_dump_shows_entries_and_corruption() {
     let mut world = World::new();
     let group = killed(&mut world, 3).await;
-    let segment = files(&group.data(0), "wal", "log").remove(0);
+    let segment = segments(&group.data(0)).remove(0);
     let dump = world.sage("", &["dump", "wal", text(&segment)]).await.exited(0);
     let put = r#"{"key":"k2","op":{"Put":{"value":{"kind":"text","value":"value 2"}"#;
     for needle in ["segment 1, written by n", put, "vote  term 1"] {
@@ -120,7 +120,7 @@ async fn a_single_corrupt_replica_names_the_loss_and_continues_after_a_repair() 
     let mut world = World::new();
     let mut group = killed(&mut world, 40).await;
     let data = group.data(0);
-    let segment = files(&data, "wal", "log").remove(0);
+    let segment = segments(&data).remove(0);
     let last = check(&world, &data, 0).await["log"]["last"]["index"].as_u64().expect("an index");
     // The last entries are the puts of the last keys.
     let keep = last - LOST;
@@ -215,7 +215,7 @@ async fn a_member_of_a_larger_group_is_not_repaired() {
     world.http.put(group.url(0), "key", "value").await.expect(200);
     group.kill_all();
     let data = group.data(0);
-    flip(&files(&data, "wal", "log")[0], 4096 + 40);
+    flip(&segments(&data)[0], 4096 + 40);
     assert_eq!(check(&world, &data, 1).await["ok"], false);
     for keep in ["0", "1"] {
         world.sage("", &["repair", text(&data), "--lose-after", keep]).await.exited(2);
@@ -236,7 +236,7 @@ async fn the_first_member_of_a_group_that_has_grown_is_not_repaired() {
     group.until_all_vote().await;
     group.kill_all();
     let data = group.data(0);
-    let segment = files(&data, "wal", "log").remove(0);
+    let segment = segments(&data).remove(0);
     flip(&segment, batch_of(&world, &segment, 4).await + 30);
     let report = check(&world, &data, 1).await;
     assert_eq!(report["members"].as_array().map(Vec::len), Some(2), "{report}");

@@ -6,7 +6,7 @@ use sagedb_types::http::ReplicaStatus;
 use crate::common::group::Group;
 use crate::common::until::until;
 use crate::common::world::World;
-use crate::durability::disk::{files, flip};
+use crate::durability::disk::{files, flip, segments};
 
 async fn until_logged(group: &Group, at: usize, needle: &str) {
     until("the replica logs the repair", async || {
@@ -36,12 +36,12 @@ async fn a_corrupt_segment_is_found_and_replaced_by_a_snapshot() {
     let victim = group.follower().await;
     let before = group.until_caught_up(victim).await;
     assert_eq!(before.purged, None, "the log was purged before the corruption");
-    let corrupt = files(&group.data(victim), "wal", "log").remove(1);
+    let corrupt = segments(&group.data(victim)).remove(1);
     flip(&corrupt, 5 << 20);
     until_logged(&group, victim, "the corrupt segment is replaced").await;
     assert!(group.log(victim).contains("the log is corrupt on disk"));
     until("the corrupt segment is deleted", async || {
-        let segments = files(&group.data(victim), "wal", "log");
+        let segments = segments(&group.data(victim));
         if segments.contains(&corrupt) { Err(format!("{segments:?}")) } else { Ok(()) }
     })
     .await;

@@ -10,6 +10,7 @@ use crate::common::load::Load;
 use crate::common::process::Process;
 use crate::common::until::until;
 use crate::common::world::{World, sage};
+use crate::durability::disk::segments;
 use crate::redis::overload::build_disk_faults;
 
 /// A group of three whose syncs take this many milliseconds from the start.
@@ -198,7 +199,7 @@ async fn a_torn_write_adds_few_syncs_to_a_start() {
 
     // The header of the first batch, without its records, looks like the remains of a torn batch.
     let data = world.directory().join(&group.nodes[0].launch.name);
-    let segment = data.join("wal/00000000000000000001.log");
+    let segment = segments(&data).remove(0);
     let mut bytes = fs::read(&segment).expect("a segment");
     bytes.copy_within(4096..4096 + 24, 1 << 19);
     fs::write(&segment, bytes).expect("written");

@@ -3,7 +3,9 @@
 use std::net::TcpListener;
 
 use crate::cluster::nodes::nodes;
-use crate::common::command::exit_code;
+use rustix::process::Signal;
+
+use crate::common::command::stop;
 use crate::common::metrics::Metrics;
 use crate::common::process::server_threads;
 use crate::common::resp::connect;
@@ -58,14 +60,16 @@ async fn data_that_is_in_use_or_of_another_group_is_refused_and_left_intact() {
     group.restart_all().await;
     assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "v");
 
-    // A copy replaces the data while the server runs.
+    // A copy replaces the data while the server runs. Later writes must reach the copy.
+    group.signal(0, Signal::STOP);
     let replace = format!("set -e; mv {data} {data}-old; cp -a {data}-old {data}");
     world.shell("", &replace).await.exited(0);
-    assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
-    assert!(group.log(0).contains("no longer the directory"), "{}", group.log(0));
-    world.shell("", &format!("set -e; rm -r {data}; mv {data}-old {data}")).await.exited(0);
+    group.signal(0, Signal::CONT);
+    until("a write succeeds", async || world.http.put(group.url(0), "k", "w").await.check(200))
+        .await;
+    assert_eq!(stop(&mut group.nodes[0], Signal::TERM).await, Some(0));
     group.restart_all().await;
-    assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "v");
+    assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "w");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

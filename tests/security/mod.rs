@@ -2,6 +2,7 @@
 
 mod acl;
 pub(crate) mod hostile_clients;
+mod leaks;
 pub(crate) mod overload;
 mod passwords;
 mod peer_secret;

@@ -3,7 +3,7 @@
 use crate::archive::until_archived;
 use crate::common::metrics::Metrics;
 use crate::common::resp::connect;
-use crate::durability::disk::{files, flip};
+use crate::durability::disk::{flip, segments};
 use crate::durability::lone_node::{Lone, SNAPSHOTS, keys_in, sets};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn a_corrupt_segment_header_loses_nothing() {
     lone.node.kill();
 
     // The identity that all batches repeat.
-    flip(&files(&lone.shard(), "wal", "log")[0], 33);
+    flip(&segments(&lone.shard())[0], 33);
     assert_eq!(lone.start("").await, Ok(()));
     assert_eq!(lone.keys().await, keys);
 }

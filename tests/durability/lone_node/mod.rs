@@ -15,7 +15,7 @@ use crate::common::node::Node;
 use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::World;
-use crate::durability::disk::{files, flip};
+use crate::durability::disk::{files, flip, segments};
 use crate::durability::offline_tools::batch_of;
 
 /// The lines of a backup by their key, with values, versions and expiry times.
@@ -87,7 +87,7 @@ impl Lone {
         let has_batches = |segment: &PathBuf| {
             std::fs::read(segment).expect("a segment")[4096..4200].iter().any(|byte| *byte != 0)
         };
-        files(&self.shard(), "wal", "log").into_iter().rfind(has_batches).expect("a segment")
+        segments(&self.shard()).into_iter().rfind(has_batches).expect("a segment")
     }
 
     /// Executes Redis commands, one after the other.

@@ -42,7 +42,7 @@ async fn lose_decision(has_decision: bool) -> (String, [bool; 2]) {
     })
     .await;
     // Its disk may lag behind its log.
-    let dump = format!("sage dump wal {}/wal/*.log", lost.data(leader).display());
+    let dump = format!("sage dump wal {}/wal/*.seg", lost.data(leader).display());
     until("the decision is on its disk", async || {
         let entries = world.shell("", &dump).await.stdout;
         if entries.contains("new") { Ok(()) } else { Err(entries) }

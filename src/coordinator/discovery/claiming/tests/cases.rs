@@ -118,6 +118,17 @@ fn an_impossible_ring_is_refused_with_a_reason() {
 }
 
 #[test]
+fn a_separate_coordinator_waits_while_most_of_its_urls_may_be_of_another_ring() {
+    let answering = || view([claimed(1, &ring(7, 1, &[1, 2]), true)]);
+    let doubtful = down(down(answering(), "http://x"), "http://y");
+    decides(&doubtful, "wait: cluster");
+
+    // Silent URLs count for the ring that lists them.
+    decides(&down(down(doubtful, "http://g2r1"), "http://g2r2"), "adopt 7");
+    decides(&down(answering(), "http://x"), "adopt 7");
+}
+
+#[test]
 fn a_cluster_at_the_url_of_a_lost_member_is_not_served() {
     let ours = claimed(1, &ring(7, 1, &[1]), true);
     let other = |url: &str| {
