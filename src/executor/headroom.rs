@@ -27,6 +27,8 @@ const TEMPORARY_COPIES: u64 = 2;
 const RESULTS_DIVISOR: u64 = 8;
 /// The idempotency keys of all groups get this fraction.
 const IDEMPOTENCY_DIVISOR: u64 = 2;
+/// They leave this fraction free, so that they cause neither `OOM` nor evictions.
+const IDEMPOTENCY_SPARE_DIVISOR: u64 = 8;
 
 /// The memory that a request may add. The default is no limit.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +53,9 @@ impl Headroom {
 
     /// The bytes that the idempotency keys of one group may take.
     pub(super) fn for_idempotency_keys(self) -> u64 {
+        if self.bytes < self.max_memory / IDEMPOTENCY_SPARE_DIVISOR {
+            return 0;
+        }
         self.max_memory / IDEMPOTENCY_DIVISOR / self.groups
     }
 

@@ -155,7 +155,9 @@ async fn a_cluster_that_a_release_has_left_after_a_failure_has_all_its_keys() {
                     shards.push(world.server(port, &args));
                 }
             }
-            shards.iter_mut().for_each(|shard| shard.start().expect("it can be started"));
+            for shard in &mut shards {
+                shard.start().expect("it can be started");
+            }
             let mut coordinator = world.coordinator(shards.iter().map(|shard| shard.url.clone()));
             world.start(&mut coordinator).await;
             world.sage(&coordinator.url, &["ring", "add", &shards[1].url]).await;

@@ -37,7 +37,7 @@ async fn a_slow_write_is_followed_from_the_coordinator_to_the_leader() {
             response.map_err(|error| error.to_string())?.check(200)?;
             let at_coordinator = std::fs::read_to_string(&log).unwrap_or_default();
             let id = format!("id={id}");
-            let slow = lines(&at_coordinator, &["slow request", &id, "putValue", "key=large"]);
+            let slow = lines(&at_coordinator, &["slow request", &id, "putValue"]);
             let words = ["slow write", &id, "queue=", "replication=", "disk=", "apply="];
             let details = lines(&group.log(0), &words);
             if slow.is_empty() || details.is_empty() {
@@ -54,7 +54,9 @@ async fn log_lines_can_be_json() {
     let mut world = World::new();
     let mut group = world.start_group("red", 1, &["--log-format", "json"]).await;
     // The last line says why the process ends.
-    std::fs::remove_file(group.data(0).join("LOCK")).expect("the file exists");
+    group.kill(0);
+    group.nodes[0].launch.args.extend(["--id".into(), "other".into()]);
+    group.start(0);
     assert_eq!(exit_code(&mut group.nodes[0]).await, Some(2));
     let log = group.log(0);
     // The test's own lines begin with a dash.
@@ -66,5 +68,5 @@ async fn log_lines_can_be_json() {
         }
     }
     assert!(log.contains(r#""message":"replica serves""#), "{log}");
-    assert!(log.contains(r#""message":"the replica has failed: "#), "{log}");
+    assert!(log.lines().last().is_some_and(|line| line.contains("other")), "{log}");
 }

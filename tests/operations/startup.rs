@@ -60,13 +60,15 @@ async fn data_that_is_in_use_or_of_another_group_is_refused_and_left_intact() {
     group.restart_all().await;
     assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "v");
 
-    // A copy replaces the data while the server runs. Later writes must reach the copy.
+    // A copy replaces the data while the server runs. The server leaves the copy alone.
     group.signal(0, Signal::STOP);
     let replace = format!("set -e; mv {data} {data}-old; cp -a {data}-old {data}");
     world.shell("", &replace).await.exited(0);
     group.signal(0, Signal::CONT);
-    until("a write succeeds", async || world.http.put(group.url(0), "k", "w").await.check(200))
-        .await;
+    let put = async || world.http.put(group.url(0), "k", "w").await;
+    until("writes are refused", async || put().await.check(503)).await;
+    world.shell("", &format!("set -e; rm -r {data}; mv {data}-old {data}")).await.exited(0);
+    until("writes succeed", async || put().await.check(200)).await;
     assert_eq!(stop(&mut group.nodes[0], Signal::TERM).await, Some(0));
     group.restart_all().await;
     assert_eq!(world.http.get(group.url(0), "k").await.expect(200).json()["value"], "w");

@@ -59,6 +59,7 @@ async fn a_directive_that_swallows_the_next_one_is_refused() {
         "appendonly yes",
         "save 60 1",
         "hz 10",
+        "loadmodule rejson.so",
         "tls-protocols TLSv1.3",
         "client-output-buffer-limit normal 0 0 0",
         "shutdown-on-sigterm save",
@@ -82,7 +83,7 @@ async fn no_error_quotes_a_file_with_secrets() {
          mkdir flat && cp certs/ca.pem flat/ && sed '2s/^/{SECRET}\\n\\n/' certs/ca.key > flat/ca.key
          echo 'user ann on >my {SECRET}' > users.acl
          echo '[\"{SECRET}\"]' > users.json
-         printf 'requirepass\\n{SECRET}\\n' > redis.conf"
+         printf 'requirepass\\nactive{SECRET}\\n' > redis.conf"
     );
     world.shell("", &files).await.exited(0);
 

@@ -138,15 +138,16 @@ impl UserTable {
         Ok(())
     }
 
-    /// As [`Self::set`], but the error quotes no rule: an invalid one may be a part of a password.
+    /// As [`Self::set`], but the error quotes only a rule about commands. Another invalid one may be
+    /// a part of a password.
     pub fn set_from_file(&mut self, name: &str, rules: &[impl AsRef<[u8]>]) -> Result<(), String> {
-        self.set(name, rules).map_err(|error| {
-            if !error.contains(" modifier '") && !error.contains(" starting at '") {
-                return error;
+        self.set(name, rules).map_err(|error| match error.split_once(" '") {
+            Some((_, quoted)) if !quoted.starts_with(['+', '-']) => {
+                let reason = quoted.rsplit_once("': ").filter(|_| error.starts_with("Error in"));
+                let reason = reason.map_or("Unmatched parenthesis", |(_, reason)| reason);
+                format!("user {name} has an invalid rule: {reason}")
             }
-            let reason = error.rsplit_once("': ").filter(|_| error.starts_with("Error in"));
-            let reason = reason.map_or("Unmatched parenthesis", |(_, reason)| reason);
-            format!("user {name} has an invalid rule: {reason}")
+            Some(_) | None => error,
         })
     }
 

@@ -145,8 +145,7 @@ pub(super) async fn roll_back(context: &Context, mut rng: StdRng) -> Result<()> 
     let cluster = &context.cluster;
     let data = cluster.data(victim);
     let copy = data.with_extension("copy");
-    let copied = Command::new("cp").arg("-a").args([&data, &copy]).status()?;
-    ensure!(copied.success(), "can't copy {}", data.display());
+    copy_directory(&data, &copy)?;
     cluster.start_one(victim)?;
 
     // An election with a replica that was rolled back could lose writes, as one without its disk.
@@ -158,12 +157,17 @@ pub(super) async fn roll_back(context: &Context, mut rng: StdRng) -> Result<()> 
 
     if is_safe {
         std::fs::remove_dir_all(&data)?;
-        std::fs::rename(&copy, &data)?;
-    } else {
-        std::fs::remove_dir_all(&copy)?;
+        copy_directory(&copy, &data)?;
     }
+    std::fs::remove_dir_all(&copy)?;
     cluster.start_one(victim)?;
     expect_recovery(context, victim, fault).await;
+    Ok(())
+}
+
+fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+    let copied = Command::new("cp").arg("-a").args([from, to]).status()?;
+    ensure!(copied.success(), "can't copy {}", from.display());
     Ok(())
 }
 

@@ -195,7 +195,8 @@ pub(crate) async fn delete(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     let hidden = count_internal(&api, kv, &call.query, &span).await?;
     let delete = ClientWrite::delete(span);
     let _permit = api.options.scans.acquire(current_user().as_deref(), call.query.deadline).await?;
-    log_change("many keys", &delete);
+    // The prefix may be a secret, like any key.
+    log_change("many keys", &"deletion");
     let deleted = ask(call.query.deadline, |deadline| kv.write_all(delete, deadline)).await?;
 
     let body = DeletedBody { ok: true, deleted: deleted.keys.saturating_sub(hidden) };

@@ -519,9 +519,7 @@ impl Executor {
     /// Refuses a new idempotency key unless the group can remember it for its whole time.
     pub(super) fn refuse_new_key(&mut self, ids: &Ids, inputs: &Inputs) -> Option<Executed> {
         ids.keyed.as_ref()?;
-        let is_full = matches!(inputs.full, Some(Space::Memory { .. }));
-        let memory_max = if is_full { 0 } else { inputs.headroom.for_idempotency_keys() };
-
+        let memory_max = inputs.headroom.for_idempotency_keys();
         let tip = self.state();
         if tip.dedup.can_add_key(tip.level, self.now_ms(), memory_max) {
             return None;

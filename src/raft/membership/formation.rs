@@ -213,8 +213,12 @@ impl Replica {
         if self.awaits_first_leader() {
             self.agree_on_time(sent, &answers);
         }
+
+        // An empty replica has no members, and may yet join another group than the one it has seen.
+        let members = self.group.configured_members();
         for identity in answers.iter().flat_map(|answer| &answer.identity) {
-            if identity.group.is_some() && identity.group == self.group.id() {
+            let is_member = members.iter().any(|member| member.node == identity.member.node);
+            if is_member && identity.group == self.group.id() {
                 self.group.rollbacks.record_committed(identity.applied_id);
             }
         }

@@ -123,9 +123,8 @@ impl Replica {
         // Start Raft, which takes the log and the state machine.
         let changes = machine.changes().clone();
         let comparison = Arc::new(DivergenceCheck::new(machine.checkpoints().clone()));
-        let config = raft_config(&options)?;
-        let raft = on_raft_threads(Box::pin(Raft::new(node, config, net, log, machine))).await;
-        let raft = raft.map_err(OpenError::internal)?;
+        let raft = Box::pin(Raft::new(node, raft_config(&options)?, net, log, machine));
+        let raft = on_raft_threads(raft).await.map_err(OpenError::internal)?;
         addresses.watch(&raft);
         leader_staleness.watch(&raft);
 
@@ -185,9 +184,7 @@ impl Replica {
             options,
         }));
 
-        replica.siblings.add(&replica);
-        replica.start(events, commands, waiters);
-        Ok(replica)
+        Ok(replica.start(events, commands, waiters))
     }
 
     /// Waits until this replica's state is on its disk, even if its files were deleted.
@@ -212,11 +209,12 @@ impl Replica {
 
     /// Starts the tasks that pass requests to Raft, and the background tasks.
     fn start(
-        &self,
+        self,
         events: mpsc::Receiver<QueuedEvent>,
         commands: JobQueues<mpsc::Receiver<QueuedJob>>,
         waiters: mpsc::Receiver<ReadWaiter>,
-    ) {
+    ) -> Self {
+        self.siblings.add(&self);
         self.spawn(on_raft_threads(leadership::run(self.clone(), events)));
         self.time.resume_conversion(self.state.read(|state| state.clock));
         clocks::find_local_clusters();
@@ -231,6 +229,7 @@ impl Replica {
         self.spawn(read_index::run(waiters, timeout, round));
 
         self.start_tasks();
+        self
     }
 
     /// Starts the background tasks. Those that propose entries need the whole replica.

@@ -58,12 +58,19 @@ impl<'a> LogFiles<'a> {
         let segments: Vec<StoredSegment> =
             self.shared.lock().segments.range(first..).map(|(_, stored)| stored.clone()).collect();
 
-        for StoredSegment { segment, len, .. } in segments {
+        for StoredSegment { segment, end, len, checked } in segments {
+            // An older copy that is written over the file differs only in its missing batches.
+            let last_batch = segment.follow_batches(checked, end)?;
+            let loss = match last_batch {
+                Some(_) => segment.find_loss(&*self.shared.disk, len)?,
+                None => Some(FileLoss::Overwritten),
+            };
+
             // A purge may have removed the segment meanwhile.
-            if let Some(loss) = segment.find_loss(&*self.shared.disk, len)?
-                && counts(loss)
-                && self.shared.lock().segments.contains_key(&segment.number)
-            {
+            let mut state = self.shared.lock();
+            let Some(stored) = state.segments.get_mut(&segment.number) else { continue };
+            stored.checked = last_batch.unwrap_or(checked);
+            if let Some(loss) = loss.filter(|loss| counts(*loss)) {
                 return Ok(Some((segment.path().to_owned(), loss)));
             }
         }

@@ -77,11 +77,13 @@ pub(super) struct StoredSegment {
     pub(super) end: u64,
     /// The least length of its file, in bytes.
     pub(super) len: u64,
+    /// Where the next check for [lost batches](super::lost_files) begins.
+    pub(super) checked: u64,
 }
 
 impl StoredSegment {
     pub(super) fn new(segment: Segment, end: u64) -> io::Result<Self> {
-        Ok(Self { len: segment.file.size()?, segment: Arc::new(segment), end })
+        Ok(Self { len: segment.file.size()?, segment: Arc::new(segment), end, checked: end })
     }
 }
 
@@ -331,7 +333,9 @@ impl SharedWal {
             }
         }
 
-        state.segments.insert(position.segment, stored);
+        let checked = state.segments.get(&position.segment).map(|earlier| earlier.checked);
+        let checked = checked.unwrap_or(stored.checked);
+        state.segments.insert(position.segment, StoredSegment { checked, ..stored });
         state.view.set_written(requests);
         freed
     }

@@ -332,7 +332,12 @@ impl WalWriter {
 
             // Readers can find the entries on disk from now on, so the cache may drop them.
             let segment = Arc::clone(&self.segment);
-            let stored = StoredSegment { segment, end: self.offset, len: self.len };
+            let stored = StoredSegment {
+                segment,
+                end: self.offset,
+                len: self.len,
+                checked: position.offset,
+            };
             let changes = std::mem::take(&mut self.changes);
             freed = self.shared.note_written(position, stored, changes, self.requests);
         }

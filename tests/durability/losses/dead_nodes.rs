@@ -20,7 +20,9 @@ async fn start_nodes(world: &mut World) -> ([Node; 3], usize) {
         let (url, data) = (url_of(port), format!("data-{port}"));
         world.server(port, &["node", "--join", &join, "--advertise", &url, "--data", &data])
     });
-    nodes.iter_mut().for_each(|node| node.start().expect("the node can be started"));
+    for node in &mut nodes {
+        node.start().expect("the node can be started");
+    }
     for node in &nodes {
         world.until_ready(&node.url).await;
         assert_eq!(connect(&node.url).call("SET first 1"), "OK");
@@ -44,7 +46,9 @@ async fn jobs_stop_going_to_the_workers_of_a_dead_machine() {
     let dead = (leader + 1) % 3;
 
     let mut workers: Vec<_> = (0..WORKERS).map(|_| connect(&nodes[dead].url)).collect();
-    workers.iter_mut().for_each(|worker| worker.send("BRPOP jobs 0"));
+    for worker in &mut workers {
+        worker.send("BRPOP jobs 0");
+    }
     until("all workers wait", async || {
         let info = connect(&nodes[dead].url).call("INFO clients");
         if info.contains(&format!("blocked_clients:{WORKERS}")) { Ok(()) } else { Err(info) }
@@ -74,20 +78,23 @@ async fn a_write_that_is_abandoned_in_a_failover_does_not_replace_a_newer_one() 
 
         let clients = (0..20_u64).map(|client| {
             let url = nodes[(leader + 1 + usize::from(client % 4 < 2)) % 3].url.clone();
-            tokio::task::spawn_blocking(move || {
-                std::thread::sleep(Duration::from_millis(5 * client));
+            async move {
+                sleep(Duration::from_millis(5 * client)).await;
                 let mut impatient = connect(&url);
                 impatient.send(&format!("SET k{client} old"));
-                std::thread::sleep(Duration::from_millis(if client % 2 == 0 { 20 } else { 100 }));
+                sleep(Duration::from_millis(if client % 2 == 0 { 20 } else { 100 })).await;
                 drop(impatient);
-                connect(&url).call(&format!("SET k{client} new"))
-            })
+                let mut patient = connect(&url);
+                patient.send(&format!("SET k{client} new"));
+                patient
+            }
         });
-        let replies = join_all(clients).await;
+        for mut patient in join_all(clients).await {
+            assert_eq!(patient.next(), "OK");
+        }
 
         let mut reader = connect(&nodes[(leader + 1) % 3].url);
-        for (client, reply) in replies.into_iter().enumerate() {
-            assert_eq!(reply.expect("the client ends"), "OK");
+        for client in 0..20 {
             assert_eq!(reader.call(&format!("GET k{client}")), "new", "client {client}");
         }
     }

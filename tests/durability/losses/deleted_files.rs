@@ -9,11 +9,13 @@ use crate::common::until::until;
 use crate::common::world::World;
 
 /// What such jobs do in a data directory.
-const JOBS: [&str; 4] = [
+const JOBS: [&str; 5] = [
     "rm wal/*",
     "truncate --size 0 wal/*",
     "find . -type f -delete",
     "for file in wal/*; do cp $file copy && mv copy $file; done",
+    // An older version of the segment has only its header.
+    "for file in wal/0000*; do dd if=/dev/zero of=$file bs=4096 seek=1 count=8 conv=notrunc; done",
 ];
 
 async fn run_job(world: &World, group: &Group, job: &str) {

@@ -98,7 +98,10 @@ impl RedisServerArgs {
         let file_name = take_file_name(&mut translation)?;
         warn_of_differences(&translation);
         if is_protected && !has_password {
-            tracing::info!("protected mode: until a password is set, only this machine is served");
+            tracing::warn!(
+                "no password: unless one was set at runtime, protected mode refuses other machines; \
+                 set --requirepass"
+            );
         } else if !has_password {
             tracing::warn!(
                 "no password: unless one was set at runtime, every client that reaches this port \

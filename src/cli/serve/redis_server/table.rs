@@ -76,6 +76,8 @@ const TABLE: &[(&str, Meaning)] = &[
 
 /// Each of these directives adds to the earlier ones of its name.
 const REPEATABLE: [&str; 2] = ["user", "loadmodule"];
+/// The directives that must never be taken for the arguments of a module.
+const PROTECTING: [&str; 5] = ["requirepass", "user", "aclfile", "bind", "protected-mode"];
 const SHUTDOWN_MODES: [&str; 7] = ["default", "save", "nosave", "now", "force", "safe", "failover"];
 /// The files of the Redis modules whose commands are built in.
 const MODULES: [&str; 3] = ["rejson.so", "redisearch.so", "rediscompat.so"];
@@ -168,12 +170,13 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
     Ok(translation)
 }
 
-/// Names a directive in an error. An unknown word of a file may be a password, and so may the end of
+/// Names a directive in an error. Another word of a file than a listed name may be a password, and so may the end of
 /// `--requirepass=secret`, which is a common mistake.
 fn describe(Directive { name, line, .. }: &Directive) -> String {
     let shown = name.split_inclusive('=').next().unwrap_or_default();
+    let is_listed = TABLE.iter().any(|(names, _)| names.split(' ').any(|listed| listed == name));
     match line {
-        Some(line) if meaning_of(name).is_none() => format!("line {line} of the configuration"),
+        Some(line) if !is_listed => format!("line {line} of the configuration"),
         Some(_) | None => format!("--{shown}"),
     }
 }
@@ -194,7 +197,11 @@ fn check_form(Directive { name, values, .. }: &Directive) -> anyhow::Result<Mean
     let are_numbers = |words: &[&str]| words.iter().all(|word| word.parse::<f64>().is_ok());
     let (is_valid, expected) = match name.as_str() {
         _ if matches!(meaning, Refused(_)) => return Ok(meaning),
-        "user" | "loadmodule" | "bind" => return Ok(meaning),
+        "user" | "bind" => return Ok(meaning),
+        "loadmodule" => {
+            let protects = |word: &&str| PROTECTING.contains(&&*word.to_ascii_lowercase());
+            (!words.iter().any(protects), "the next directive on a line of its own")
+        }
         "save" => (words.len().is_multiple_of(2) && are_numbers(&words), "pairs of numbers"),
         "oom-score-adj-values" => (words.len() == 3 && are_numbers(&words), "three numbers"),
         "latency-tracking-info-percentiles" => (are_numbers(&words), "numbers"),

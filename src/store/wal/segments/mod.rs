@@ -150,6 +150,20 @@ impl Segment {
         disk::find_loss(disk, &self.path, &*self.file, bytes)
     }
 
+    /// Checks that batches follow each other from `start` to `end`. Returns the start of the last one.
+    pub(crate) fn follow_batches(&self, start: u64, end: u64) -> io::Result<Option<u64>> {
+        let mut last = start;
+        let mut next = start;
+        while next < end {
+            let mut header = [0; BATCH_HEADER_BYTES];
+            self.file.read_at(&mut header, next)?;
+            let Some(len) = format::claimed_len(&header, self.identity) else { return Ok(None) };
+            last = next;
+            next += len as u64;
+        }
+        Ok(Some(last))
+    }
+
     /// Overwrites everything between two offsets with zeros, durably, in one sync. A crash may
     /// keep any of the old bytes.
     pub(crate) fn zero(&self, from: u64, until: u64) -> io::Result<()> {
