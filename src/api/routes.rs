@@ -263,8 +263,8 @@ impl Routes {
     }
 }
 
-/// Logs a request if it was slow, or if requests are logged. Only the debug log has the URI, because
-/// a key may be secret.
+/// Logs a request if it was slow, or if requests are logged. Only the debug log has the URI,
+/// because a key may be secret.
 fn log_request(
     operation: &ApiOperation,
     uri: &Uri,

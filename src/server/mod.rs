@@ -215,8 +215,8 @@ pub(crate) struct RunningServer {
 }
 
 impl RunningServer {
-    /// Binds the port, and starts everything in the background. `own_urls` are those of all replicas
-    /// in this process.
+    /// Binds the port, and starts everything in the background. `own_urls` are those of all
+    /// replicas in this process.
     fn start(options: ServerOptions, own_urls: &BTreeSet<String>) -> anyhow::Result<Self> {
         let users = Arc::new(options.access.read_users()?);
         let first_replica = options.replicas.first().map(|replica| replica.url.clone());

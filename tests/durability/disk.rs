@@ -14,7 +14,8 @@ pub(crate) fn files(data: &Path, part: &str, extension: &str) -> Vec<PathBuf> {
     paths
 }
 
-/// The segments of a replica's log, in order. Those of a new replica still end in `.log` for a moment.
+/// The segments of a replica's log, in order. Those of a new replica still end in `.log` for a
+/// moment.
 pub(crate) fn segments(data: &Path) -> Vec<PathBuf> {
     let mut paths = [files(data, "wal", "log"), files(data, "wal", "seg")].concat();
     paths.retain(|path| !path.ends_with("0.log"));

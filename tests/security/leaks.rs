@@ -1,4 +1,5 @@
-//! Under default settings, no data and no secret reaches a client, user or log that must not have it.
+//! Under default settings, no data and no secret reaches a client, user or log that must not have
+//! it.
 
 use std::fs;
 

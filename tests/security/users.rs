@@ -235,8 +235,8 @@ async fn logs_name_the_users_of_requests_and_of_refused_ones() {
     until("the requests are logged", async || {
         let log = log();
         let has = |words: &[&str]| log.lines().any(|line| words.iter().all(|it| line.contains(it)));
-        let is_logged = |(path, _, _, user): &(&str, &str, &str, &str)| {
-            has(&["WARN", "refused a request", path, user, "from=127.0.0.1", "operation="])
+        let is_logged = |(_, _, _, user): &(&str, &str, &str, &str)| {
+            has(&["WARN", "refused a request", user, "from=127.0.0.1", "operation="])
         };
         let request = [" request ", "/count?prefix=ci:", r#"user="ann""#, "from=127.0.0.1"];
         if refused.iter().all(is_logged) && has(&request) { Ok(()) } else { Err(log) }

@@ -242,8 +242,8 @@ pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_ASSURED / 2;
 /// The largest result that a group remembers for an `Idempotency-Key`, in bytes. Such results are
 /// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
-/// The most memory of all results for [`IDEMPOTENCY_KEYS_ASSURED`] idempotency keys, in bytes. Further
-/// results are not remembered.
+/// The most memory of all results for [`IDEMPOTENCY_KEYS_ASSURED`] idempotency keys, in bytes.
+/// Further results are not remembered.
 pub const TXN_ANSWERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The memory that one operation's result counts for besides its value, in bytes.
 pub const RESULT_OVERHEAD_BYTES: u64 = 96;

@@ -17,7 +17,8 @@ const PLACEHOLDER: &str = "(hidden)";
 /// The commands that take ACL rules.
 const WITH_RULES: [&str; 2] = ["redis-server", "user"];
 
-/// Restarts the process if its arguments show a password. Returns only if they don't, or on failure.
+/// Restarts the process if its arguments show a password. Returns only if they don't, or on
+/// failure.
 pub fn hide() -> io::Result<()> {
     let mut args: Vec<OsString> = env::args_os().collect();
     let hidden = find_passwords(&args);

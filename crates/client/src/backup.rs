@@ -73,8 +73,8 @@ impl Client {
         self.restore_from(None, lines, merge).await
     }
 
-    /// As [`Self::restore`]. The pages of a collection are joined only with those of the same `source`,
-    /// which identifies the backup. A source needs protocol 7.
+    /// As [`Self::restore`]. The pages of a collection are joined only with those of the same
+    /// `source`, which identifies the backup. A source needs protocol 7.
     pub async fn restore_from(
         &self,
         source: Option<u64>,

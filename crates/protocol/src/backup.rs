@@ -59,8 +59,8 @@ const VERSION_GAP: Version = 1 << 44;
 /// The version floor after a restore, a repair or a replacement, which may have lost writes.
 ///
 /// No one knows the versions that those writes had. But a group issues less than one version per
-/// microsecond, so the date in microseconds is above all of them, also after an earlier recovery from
-/// the same source. `highest` is the highest known version, in case that the clock is behind.
+/// microsecond, so the date in microseconds is above all of them, also after an earlier recovery
+/// from the same source. `highest` is the highest known version, in case that the clock is behind.
 pub fn version_base(now: TimestampMs, highest: Version) -> Version {
     let by_date = now.saturating_mul(1000).max(RECOVERED_VERSION_MIN);
     let base = if highest < by_date { by_date } else { highest.saturating_add(VERSION_GAP) };

@@ -138,8 +138,8 @@ impl UserTable {
         Ok(())
     }
 
-    /// As [`Self::set`], but the error quotes only a rule about commands. Another invalid one may be
-    /// a part of a password.
+    /// As [`Self::set`], but the error quotes only a rule about commands. Another invalid one may
+    /// be a part of a password.
     pub fn set_from_file(&mut self, name: &str, rules: &[impl AsRef<[u8]>]) -> Result<(), String> {
         self.set(name, rules).map_err(|error| match error.split_once(" '") {
             Some((_, quoted)) if !quoted.starts_with(['+', '-']) => {

@@ -84,8 +84,8 @@ pub(super) async fn corrupt(context: &Context, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the logs or all files of a group's running replicas. Then stops all of them: at once with
-/// SIGTERM, or with SIGKILL once they have had time to notice. No write may be lost.
+/// Deletes the logs or all files of a group's running replicas. Then stops all of them: at once
+/// with SIGTERM, or with SIGKILL once they have had time to notice. No write may be lost.
 pub(super) async fn delete_files(context: &Context, mut rng: StdRng) -> Result<()> {
     let cluster = &context.cluster;
     let group = rng.random_range(0..cluster.layout.groups());

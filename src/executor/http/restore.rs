@@ -414,8 +414,8 @@ impl Page<'_> {
     }
 }
 
-/// The two staging keys of a key: one for the pages, and one for the [`Progress`]. Each source has its
-/// own, so that concurrent restores can't mix their pages.
+/// The two staging keys of a key: one for the pages, and one for the [`Progress`]. Each source has
+/// its own, so that concurrent restores can't mix their pages.
 fn staging_keys(db: &Keyspace<'_>, key: &Key, source: u64) -> [Key; 2] {
     let hash = sha256(key.as_bytes());
     let id = u128::from_be_bytes(hash.as_ref().first_chunk().copied().unwrap_or_default());

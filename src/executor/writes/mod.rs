@@ -104,8 +104,11 @@ impl Executor {
         }
 
         // A retry gets the result of the earlier attempt.
-        if let Some(outcome) = self.recall(&ids).or_else(|| self.refuse_new_key(&ids, inputs)) {
-            return outcome;
+        if let Some(recalled) = self.recall(&ids) {
+            return recalled;
+        }
+        if let Some(refused) = self.refuse_new_key(&ids, inputs) {
+            return refused;
         }
 
         // `delete_span` iterates over the map, so the map must include the overlay's items. After

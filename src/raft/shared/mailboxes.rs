@@ -1,9 +1,9 @@
 //! The results of parked commands, until their coordinators have received them.
 //!
 //! A mailbox also says whether its node is *ready* for further results. It is not if it has been
-//! silent for [`SILENCE_MAX`], if it is late with the acknowledgement of a result, or if its mailbox
-//! is full. The executor asks before each pop, so a mailbox exceeds its capacity by at most one
-//! result, and a dead machine takes only the results of a few round trips.
+//! silent for [`SILENCE_MAX`], if it is late with the acknowledgement of a result, or if its
+//! mailbox is full. The executor asks before each pop, so a mailbox exceeds its capacity by at most
+//! one result, and a dead machine takes only the results of a few round trips.
 //!
 //! A node that is merely slow loses nothing by this. Its commands keep their places, and all of
 //! them are served again when its acknowledgement arrives.

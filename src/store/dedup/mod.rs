@@ -92,8 +92,8 @@ impl Dedup {
         self.keys.look_up(named)
     }
 
-    /// Whether a group with this level can remember a new idempotency key at `now`, if all of them may
-    /// take `memory_max` bytes.
+    /// Whether a group with this level can remember a new idempotency key at `now`, if all of them
+    /// may take `memory_max` bytes.
     pub(crate) fn can_add_key(&self, level: u8, now: TimestampMs, memory_max: u64) -> bool {
         self.keys.has_capacity(level, now, memory_max)
     }

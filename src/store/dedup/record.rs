@@ -13,8 +13,8 @@ const HEADER_BYTES: usize = 16;
 /// A record's share of the two trees that index it, whose nodes are about half full.
 const INDEX_BYTES: usize = 96;
 
-/// The encoding of a [`KeyedWrite`]. It begins with the idempotency key, after a byte for its length.
-/// Records are ordered by these keys.
+/// The encoding of a [`KeyedWrite`]. It begins with the idempotency key, after a byte for its
+/// length. Records are ordered by these keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct KeyRecord(Arc<[u8]>);
 

@@ -4,10 +4,11 @@
 //! Suppose that a job deletes segments 4 and 5. The writer could go on for hours in its open file,
 //! but the next start would find no log. So the replica *restarts* the log:
 //!
-//! 1. [`LogFiles::restart`] continues in segment 7, and copies the vote and the entries that are not
-//!    applied yet to it.
+//! 1. [`LogFiles::restart`] continues in segment 7, and copies the vote and the entries that are
+//!    not applied yet to it.
 //! 2. The replica writes a snapshot, which has all earlier entries.
-//! 3. [`LogFiles::end_restart`] records a purge of those, and removes what is left of the old files.
+//! 3. [`LogFiles::end_restart`] records a purge of those, and removes what is left of the old
+//!    files.
 //!
 //! Number 6 is skipped, and the purge comes last. So after a crash between the steps, the log is
 //! corrupt, and never looks like a complete one that is shorter.

@@ -177,9 +177,11 @@ async fn only_the_lost_keys_go_back_and_no_old_version_passes() {
     assert_eq!(watcher.call("EXEC"), "nil");
 
     // A replacement can be lost, too, and its versions are not in the backup.
+    client.set::<_, _, ()>(&lost, "later").expect("written");
+    let issued = items(&world, url).await[&lost].1;
     lose(&mut green);
     replace(&world, url, "green --from monday.jsonl --yes").await.exited(0);
-    assert!(items(&world, url).await[&lost].1 > after[&lost].1 + 1_000_000_000);
+    assert!(items(&world, url).await[&lost].1 > issued);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -170,8 +170,8 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
     Ok(translation)
 }
 
-/// Names a directive in an error. Another word of a file than a listed name may be a password, and so may the end of
-/// `--requirepass=secret`, which is a common mistake.
+/// Names a directive in an error. Another word of a file than a listed name may be a password, and
+/// so may the end of `--requirepass=secret`, which is a common mistake.
 fn describe(Directive { name, line, .. }: &Directive) -> String {
     let shown = name.split_inclusive('=').next().unwrap_or_default();
     let is_listed = TABLE.iter().any(|(names, _)| names.split(' ').any(|listed| listed == name));

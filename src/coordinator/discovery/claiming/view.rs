@@ -132,8 +132,8 @@ impl ClaimView {
         rings
     }
 
-    /// For a separate coordinator, a silent URL that may lead to its real cluster, if this ring lacks
-    /// most of the given URLs. A node can tell its cluster by its own replicas.
+    /// For a separate coordinator, a silent URL that may lead to its real cluster, if this ring
+    /// lacks most of the given URLs. A node can tell its cluster by its own replicas.
     pub(crate) fn doubt(&self, ring: &Topology, groups: &Reports) -> Option<&String> {
         let answer = |url: &String| self.answers.get(url).and_then(|answer| answer.as_ref().ok());
         let is_in_ring = |url: &String| {

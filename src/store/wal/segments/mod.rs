@@ -150,7 +150,8 @@ impl Segment {
         disk::find_loss(disk, &self.path, &*self.file, bytes)
     }
 
-    /// Checks that batches follow each other from `start` to `end`. Returns the start of the last one.
+    /// Checks that batches follow each other from `start` to `end`. Returns the start of the last
+    /// one.
     pub(crate) fn follow_batches(&self, start: u64, end: u64) -> io::Result<Option<u64>> {
         let mut last = start;
         let mut next = start;
