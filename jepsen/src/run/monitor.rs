@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::model::fault::Span;
 use crate::model::recording::Disruptions;
-use crate::model::setup::Setup;
+use crate::model::setup::{Nemesis, Setup};
 use crate::recorder::Recorder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,6 +34,8 @@ struct Monitor {
     /// A replica reports a new term while it still syncs its vote. On a slow disk, a kill often
     /// loses that vote, so only the term of an applied entry is known to be durable.
     has_slow_disks: bool,
+    /// Whether replicas start from older copies of their disks, which have older terms.
+    has_rollbacks: bool,
     terms: HashMap<NodeId, Term>,
     /// The state of each group after an entry, and the replica that reported it first.
     states: HashMap<(String, LogId), (StateHash, String)>,
@@ -61,7 +63,9 @@ impl Monitor {
 
         let applied_term = state.as_ref().map_or(0, |(_, applied)| applied.term);
         let durable = if self.has_slow_disks { applied_term } else { term };
-        if let Some(before) = self.terms.insert(node, durable).filter(|before| *before > term) {
+        if let Some(before) = self.terms.insert(node, durable).filter(|before| *before > term)
+            && !self.has_rollbacks
+        {
             report(Kind::TermWentBack, format!("from term {before} to {term}"));
         }
 
@@ -96,7 +100,11 @@ pub(super) async fn run(
     recorder: Arc<Recorder>,
     stop: watch::Receiver<bool>,
 ) -> Disruptions {
-    let mut monitor = Monitor { has_slow_disks: setup.delays_syncs(), ..Monitor::default() };
+    let mut monitor = Monitor {
+        has_slow_disks: setup.delays_syncs(),
+        has_rollbacks: setup.nemeses().contains(&Nemesis::RollBack),
+        ..Monitor::default()
+    };
     let mut disruptions = Disruptions::default();
     let mut leaders = HashMap::new();
     let mut polled = recorder.now();

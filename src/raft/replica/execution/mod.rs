@@ -410,7 +410,7 @@ impl ExecutionTask {
     ///
     /// Meanwhile, the jobs stay in their queue, and so in order. If they were executed, their
     /// batches would be rejected, and they would return to the queue in any order. A write that
-    /// its client has given up could then replace that client's next one.
+    /// its client has abandoned could then replace that client's next one.
     async fn until_first_entry(&self) -> bool {
         while !self.replica.knows_all_writes() && !planted::bug(Bug::IgnoreParent) {
             if !self.has_quorum() {
