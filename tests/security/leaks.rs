@@ -125,6 +125,7 @@ async fn a_restore_does_not_serve_protected_data_without_a_password_unless_it_is
     let mut world = World::new();
     let token = [("SAGE_TOKEN", SECRET)];
     let by_flag = start(&mut world, &format!("node --data flag --requirepass {SECRET}")).await;
+    world.sage_with(&by_flag.url, &["user", "add", "ann", "--all"], &token).await.exited(0);
     world.sage_with(&by_flag.url, &["backup", "flag.jsonl"], &token).await.exited(0);
 
     let source = start_node(&mut world, "").await;
@@ -134,8 +135,8 @@ async fn a_restore_does_not_serve_protected_data_without_a_password_unless_it_is
 
     for (choice, reply) in [("--with-users", "NOAUTH"), ("--without-users", "value")] {
         let target = start_node(&mut world, "").await;
-        for file in ["flag.jsonl", "stored.jsonl"] {
-            let refused = world.sage(&target.url, &["restore", file]).await;
+        for args in ["flag.jsonl", "flag.jsonl --with-users", "stored.jsonl"] {
+            let refused = world.shell(&target.url, &format!("sage restore {args}")).await;
             refused.refused(&["--without-users", "nothing was written"]);
         }
         world.sage(&target.url, &["restore", "stored.jsonl", choice]).await.exited(0);

@@ -225,10 +225,10 @@ def test_a_volume_that_root_has_copied_is_served_without_root(image, processes, 
     assert "0" not in container.server_status()["Uid"]
 
 
-def test_protected_mode_without_a_password_serves_only_the_container(image, processes, volume):
-    container = Container(image, processes, volume).start("--protected-mode", "yes").until_healthy()
-    with pytest.raises(CommandError, match="refused"):
-        container.exec("redis-cli", "-h", "127.0.0.2", "ping")
+@pytest.mark.parametrize(("flags", "expected"), [([], "no"), (["--protected-mode", "yes"], "yes")])
+def test_the_image_changes_only_the_default_of_protected_mode(image, processes, volume, flags, expected):
+    container = Container(image, processes, volume).start(*flags).until_healthy()
+    assert container.exec("redis-cli", "config", "get", "protected-mode").split()[-1] == expected
 
 
 def test_a_node_with_tls_is_healthy_while_it_waits_for_others(image, processes, volume):

@@ -24,7 +24,7 @@ use crate::raft::shared::shared_state::SharedState;
 pub(crate) struct RollbackGuard {
     state: SharedState,
     /// The newest entry that another member has reported as committed. It is not stored, so an
-    /// operator can give up lost entries by a restart.
+    /// operator can accept the loss of entries by a restart.
     heard: Mutex<Option<LogId>>,
     /// The index of the last applied entry, once a leader has contradicted it.
     contradicted: OnceLock<Index>,

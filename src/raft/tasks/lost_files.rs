@@ -129,8 +129,12 @@ fn find_loss(storage: &ReplicaStorage) -> io::Result<Option<(CorruptFile, String
 async fn restore(replica: &Replica) -> io::Result<()> {
     let storage = Arc::clone(&replica.storage);
     let is_replaced = replica.is_replaced.load(Relaxed);
+    let created = replica.options.marker.clone();
     let (lacks_segment, lacks_snapshot) = on_thread(move || {
         restore_directory(&storage, is_replaced)?;
+        if let Some(Err(error)) = created.as_deref().map(marker::create) {
+            tracing::warn!(%error, "a loss of the replica's directory would not be noticed");
+        }
         let lacks_segment = storage.wal.files().find_loss()?.is_some();
         io::Result::Ok((lacks_segment, storage.snapshots.find_loss()?.is_some()))
     })

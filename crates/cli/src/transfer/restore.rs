@@ -26,7 +26,8 @@ use crate::transfer::upload::{Upload, is_forbidden, send};
 
 /// The version of the protocol from which a restore can name its source.
 const SOURCE_LEVEL: u8 = 7;
-const NO_USERS: &str = "the source has no users; only an administrator saves them";
+const NO_USERS: &str = "the source has no users; only an administrator saves them, and \
+                        --requirepass is never saved";
 
 /// Where and how `sage restore` writes.
 pub struct Restore<'a> {
@@ -179,28 +180,33 @@ impl Restore<'_> {
         }
 
         let has_users = !header.users.is_empty();
+        let users_restrict = has_users && restricts_clients(&header.users);
         match self.users {
+            UsersChoice::LeaveOut => return Ok(()),
             UsersChoice::Restore => {
                 ensure!(has_users, NO_USERS);
                 client.users().await.context("--with-users")?;
-            }
-            UsersChoice::LeaveOut => {}
-            UsersChoice::Undecided => {
-                let users_restrict = has_users && restricts_clients(&header.users);
-                let choices = if users_restrict && self.prefix.is_empty() {
-                    "add --with-users to restore its users, or --without-users"
-                } else {
-                    "give the cluster a password, or add --without-users"
-                };
-                ensure!(
-                    !(header.needs_password || users_restrict) || needs_password(client).await?,
-                    "the source needed a password, but this cluster would serve its data without \
-                     one; {choices} to leave it open; nothing was written"
-                );
-                if has_users {
-                    remark("the source has users; --with-users restores them, too");
+                if users_restrict {
+                    return Ok(());
                 }
             }
+            UsersChoice::Undecided => {}
+        }
+
+        // The password of a flag is in no backup.
+        let remedy = if users_restrict && self.prefix.is_empty() {
+            "add --with-users to restore its users"
+        } else {
+            "give the cluster a password"
+        };
+        ensure!(
+            !(header.needs_password || users_restrict) || needs_password(client).await?,
+            "the source needed a password, but this cluster would serve its data without one; \
+             {remedy}, or use --without-users to leave it open; nothing was written"
+        );
+
+        if has_users && self.users == UsersChoice::Undecided {
+            remark("the source has users; --with-users restores them, too");
         }
         Ok(())
     }

@@ -177,14 +177,15 @@ fn describe(Directive { name, line, .. }: &Directive) -> String {
     let is_listed = TABLE.iter().any(|(names, _)| names.split(' ').any(|listed| listed == name));
     match line {
         Some(line) if !is_listed => format!("line {line} of the configuration"),
-        Some(_) | None => format!("--{shown}"),
+        Some(line) => format!("--{shown} in line {line}"),
+        None => format!("--{shown}"),
     }
 }
 
 /// Checks that a directive is known, and has as many values as Redis requires.
 fn check_form(Directive { name, values, .. }: &Directive) -> anyhow::Result<Meaning> {
     ensure!(!name.contains('='), "write a space between the name and the value");
-    let meaning = meaning_of(name).context("SageDB has no such option, so remove it")?;
+    let meaning = meaning_of(name).context("SageDB has no such option, so correct or remove it")?;
 
     // In `--appendonly $UNSET --requirepass secret`, the password must not be ignored.
     let words: Vec<&str> = values.iter().flat_map(|value| value.split_whitespace()).collect();

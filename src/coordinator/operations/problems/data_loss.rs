@@ -23,11 +23,12 @@ pub(super) fn rolled_back(group: &GroupBody, replica: &ReplicaStatus) -> Option<
     Some((
         Severity::Warning,
         format!(
-            "{} has lost entries of shard {} that it had acknowledged, and gets them again.",
+            "{} has lost entries of shard {} that it had acknowledged. Its leader sends them again.",
             replica.url, group.name
         ),
-        "Was its disk or VM restored from a copy? Start such a replica with an empty data directory \
-         instead. Otherwise, its disk ignores syncs. This warning ends after ten minutes."
+        "It catches up by itself. If its disk or VM was restored from a copy, use an empty data \
+         directory next time. If not, check whether its disk ignores syncs. This warning ends after \
+         ten minutes."
             .into(),
     ))
 }
