@@ -41,6 +41,7 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write::MoveId;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
+use sagedb_types::ring::partitioner::Partitioner;
 use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::order::OrderCheck;
@@ -70,6 +71,16 @@ impl Ids {
     pub(super) fn new(session: Option<SessionWriteId>, keyed: Option<KeyedWriteId>) -> Self {
         Self { session, keyed, continues: false }
     }
+
+    fn of(write: &ClientWrite, write_id: Option<&WriteId>, partitioner: &Partitioner) -> Self {
+        let keyed = |key, batch| Self::new(None, Some(keyed_id(key, batch, write, partitioner)));
+        match write_id {
+            None => Self::default(),
+            Some(WriteId::Session(id)) => Self::new(Some(*id), None),
+            Some(WriteId::Key(key)) => keyed(key, None),
+            Some(WriteId::Part { key, batch }) => keyed(key, Some(*batch)),
+        }
+    }
 }
 
 /// Whether a write without effects gets an entry in the log.
@@ -92,16 +103,7 @@ impl Executor {
         logging: Logging,
         inputs: &Inputs,
     ) -> Executed {
-        let mut ids = Ids::default();
-        let partitioner = self.state().partitioner();
-        match write_id {
-            None => {}
-            Some(WriteId::Session(id)) => ids.session = Some(*id),
-            Some(WriteId::Key(key)) => ids.keyed = Some(keyed_id(key, None, write, partitioner)),
-            Some(WriteId::Part { key, batch }) => {
-                ids.keyed = Some(keyed_id(key, Some(*batch), write, partitioner));
-            }
-        }
+        let mut ids = Ids::of(write, write_id, self.state().partitioner());
 
         // A retry gets the result of the earlier attempt.
         if let Some(recalled) = self.recall(&ids) {
