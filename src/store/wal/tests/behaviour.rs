@@ -159,10 +159,10 @@ async fn a_failed_disk_ends_the_log_for_every_caller() {
     let (dir, wal) = new_log();
     append(&wal, 1, 1..2, 10).await;
     // No new segment can be created.
-    fs::remove_dir_all(dir.path().join("wal")).unwrap();
+    fs::create_dir(dir.path().join("wal/00000000000000000002.log")).unwrap();
     let written = queue(&wal, (2..30).map(|index| entry(1, index, 3000)).collect()).await;
     let error = written.await.unwrap().unwrap_err();
-    assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+    assert_eq!(error.kind(), std::io::ErrorKind::IsADirectory);
     let first = wal.wait_for_failure().await.to_string();
     assert_eq!(error.to_string(), first);
     let done = Box::new(|result| panic!("called with {result:?}"));
