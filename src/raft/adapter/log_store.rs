@@ -25,6 +25,9 @@ use crate::raft::shared::lease::LeaderLease;
 use crate::store::threads::on_thread;
 use crate::store::wal::Wal;
 
+/// A message is read, decoded and encoded, so it takes several times its size while it is made.
+const MESSAGES_PER_WINDOW: usize = 4;
+
 /// Watches the index of the entry that was appended last. The entry may have been truncated since.
 pub(crate) type LastAppended = WatchReceiverOf<TypeConfig, Option<Index>>;
 
@@ -34,13 +37,17 @@ pub(crate) struct LogStore {
     wal: Wal,
     lease: Arc<LeaderLease>,
     appended: WatchSenderOf<TypeConfig, Option<Index>>,
+    /// A message to a follower takes no further entries once it has this many bytes.
+    message_bytes: usize,
 }
 
 impl LogStore {
-    /// Wraps `wal`. The store reports each vote to `lease`.
-    pub(crate) fn new(wal: Wal, lease: Arc<LeaderLease>) -> Self {
+    /// Wraps `wal`. The store reports each vote to `lease`. Several messages fit into a follower's
+    /// window of `window_bytes`.
+    pub(crate) fn new(wal: Wal, lease: Arc<LeaderLease>, window_bytes: usize) -> Self {
         let (appended, _) = TypeConfig::watch_channel(wal.last().map(|last| last.index));
-        Self { wal, lease, appended }
+        let message_bytes = knobs::APPEND_BYTES_MAX.get().min(window_bytes / MESSAGES_PER_WINDOW);
+        Self { wal, lease, appended, message_bytes }
     }
 
     /// Watches what is appended.
@@ -63,7 +70,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<EntryOf>> {
-        let error = match self.read(start..end, knobs::APPEND_BYTES_MAX.get()).await {
+        let error = match self.read(start..end, self.message_bytes).await {
             Ok(entries) => return Ok(entries),
             Err(error) => error,
         };
@@ -211,7 +218,7 @@ mod tests {
         let options =
             WalOptions { disk: Arc::new(Real), dir, node: NodeId(1), segment_bytes: 64 * 1024 };
         let lease = LeaderLease::new(NodeId(1), Arc::new(SystemClock));
-        LogStore::new(Wal::open(options).expect("a log"), Arc::new(lease))
+        LogStore::new(Wal::open(options).expect("a log"), Arc::new(lease), usize::MAX)
     }
 
     struct OnDisk;

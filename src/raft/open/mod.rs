@@ -89,12 +89,11 @@ impl Replica {
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
         let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
 
-        let mut log = LogStore::new(wal.clone(), Arc::clone(&lease));
+        let mut log = LogStore::new(wal.clone(), Arc::clone(&lease), options.follower_window);
         let mut machine = state_machine(state, &snapshots, &options);
         let memory_budget = Arc::clone(&machine.memory_budget);
 
         let (leadership, events) = LeadershipHandle::new(timing);
-        let leadership = Arc::new(leadership);
         let state = machine.state().clone();
         let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses));
         let rollbacks = Arc::new(RollbackGuard::new(state.clone()));
@@ -108,6 +107,7 @@ impl Replica {
                 archive: Arc::clone(&archive),
                 leadership: Arc::clone(&leadership),
                 wal: wal.clone(),
+                window_bytes: options.follower_window,
             },
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),

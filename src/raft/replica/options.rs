@@ -14,6 +14,9 @@ use sagedb_users::Users;
 use crate::archive::progress::ArchiveOptions;
 use crate::raft::leadership::timing::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
+
+/// The least [`ReplicaOptions::follower_window`], which keeps a fast link busy.
+const WINDOW_BYTES_MIN: usize = 4 * 1024 * 1024;
 use crate::telemetry::Telemetry;
 
 /// How a process admits its peers.
@@ -85,6 +88,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) watch_history: u64,
     /// The newest entries that are kept in memory for followers, in bytes.
     pub(crate) log_cache: u64,
+    /// No message to a follower follows while those in flight have this many bytes.
+    pub(crate) follower_window: usize,
     /// Where the leader uploads the log.
     pub(crate) archive: Option<ArchiveOptions>,
 }
@@ -95,6 +100,9 @@ impl ReplicaOptions {
     /// The change history and the log cache count against the limit, and deleting keys shrinks
     /// neither. So they must leave memory for writes even when they are full. The change histories
     /// of all replicas get at most an eighth of the limit, and so do their log caches.
+    ///
+    /// The entries that are read again for a lagging follower count, too. Without a bound of their
+    /// own, its catching up would make a nearly full leader refuse writes.
     pub(crate) fn sharing(max_memory: Option<u64>, replicas: u32) -> Self {
         let default = Self::default();
         let share = max_memory.map_or(u64::MAX, |max| max / 8 / u64::from(replicas.max(1)));
@@ -102,6 +110,7 @@ impl ReplicaOptions {
             max_memory,
             watch_history: default.watch_history.min(share),
             log_cache: default.log_cache.min(share),
+            follower_window: usize::try_from(share / 4).unwrap_or(usize::MAX).max(WINDOW_BYTES_MIN),
             ..default
         }
     }
@@ -140,6 +149,7 @@ impl Default for ReplicaOptions {
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             watch_history: WATCH_HISTORY_BYTES_DEFAULT,
             log_cache: WAL_CACHE_BYTES_MAX as u64,
+            follower_window: usize::MAX,
             archive: None,
         }
     }

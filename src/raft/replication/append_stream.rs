@@ -68,6 +68,8 @@ pub(crate) struct Extras {
     pub(crate) leadership: Arc<LeadershipHandle>,
     /// The log, which has encoded the newest entries already.
     pub(crate) wal: Wal,
+    /// No message follows while those in flight have this many bytes.
+    pub(crate) window_bytes: usize,
 }
 
 impl Extras {
@@ -180,7 +182,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
             }
 
             let is_sending = !self.unsent.is_empty();
-            let can_send = self.has_more_requests && !is_sending && may_follow(&self.sent);
+            let can_send = self.has_more_requests
+                && !is_sending
+                && may_follow(&self.sent, self.extras.window_bytes);
             let request = async {
                 self.commits.wait(is_reply_owed).await;
                 self.requests.next().await
@@ -263,8 +267,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
 
 /// Whether another message may follow those in flight. Entries that are too large for the cache of
 /// the log are read, decoded and encoded again for a slow follower, so it gets one at a time.
-fn may_follow(sent: &VecDeque<Sent>) -> bool {
+fn may_follow(sent: &VecDeque<Sent>, window_bytes: usize) -> bool {
     sent.len() < APPENDS_IN_FLIGHT_MAX
+        && sent.iter().map(|message| message.bytes).sum::<usize>() < window_bytes
         && sent.back().is_none_or(|newest| newest.bytes <= WAL_CACHE_BYTES_MAX)
 }
 

@@ -1,6 +1,7 @@
 //! How the rest of a replica talks to its [leadership](crate::raft::leadership): it sends events,
 //! and reads the stance that the last step has published.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ pub(crate) struct Failover {
 
 impl LeadershipHandle {
     /// A handle, and the queue of events for the driver.
-    pub(crate) fn new(timing: Timing) -> (Self, mpsc::Receiver<QueuedEvent>) {
+    pub(crate) fn new(timing: Timing) -> (Arc<Self>, mpsc::Receiver<QueuedEvent>) {
         let (events, queue) = mpsc::channel(EVENTS_MAX);
         let handle = Self {
             timing,
@@ -58,7 +59,7 @@ impl LeadershipHandle {
             failover: Mutex::default(),
             failed_over: Notify::new(),
         };
-        (handle, queue)
+        (Arc::new(handle), queue)
     }
 
     /// The clock of the state machine.

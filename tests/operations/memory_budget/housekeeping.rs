@@ -249,6 +249,28 @@ async fn followers_pace_the_puts_for_snapshots_that_their_leader_does_not_take()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs Linux: LD_PRELOAD"]
+async fn a_nearly_full_leader_refuses_no_write_while_its_followers_catch_up() {
+    let mut world = World::new();
+    let leader = "--max-memory 128MiB --snapshot-log-size 1GiB";
+    let follower = "--max-memory 1GiB --snapshot-log-size 1GiB";
+    let mut nodes = start(&mut world, &[leader, follower, follower, follower, follower]).await;
+    let url = &nodes[0].url.clone();
+    until("the first node leads", async || {
+        let moved = world.sage(url, &["member", "lead", url]).await;
+        if moved.code == Some(0) { Ok(()) } else { Err(format!("{moved:?}")) }
+    })
+    .await;
+
+    nodes[3..].iter_mut().for_each(Node::kill);
+    let keys = fill(&world, &nodes[0], LARGE_BYTES).await;
+    for node in &mut nodes[3..] {
+        node.start().expect("the node can be started");
+    }
+    overwrite(url, keys, LARGE_BYTES, &AtomicUsize::new(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: LD_PRELOAD"]
 async fn a_cache_evicts_no_key_for_the_values_that_a_snapshot_retains() {
     let mut world = World::new();
     let flags = "--max-memory 96MiB --max-memory-policy allkeys-lru --snapshot-log-size 8MiB";
