@@ -1,7 +1,8 @@
 //! Finds flushes and mass deletions, so that a user finds the moment before an accident.
 //!
-//! A flush deletes keys without keyspace events. Other deletions count if one request has many, or
-//! if they are most of a segment's effects: a busy queue deletes many keys, too.
+//! A flush has an effect of its own, or deletes keys without keyspace events. Other deletions count
+//! if one request has many, or if they are most of a segment's effects: a busy queue deletes many
+//! keys, too.
 
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
@@ -69,7 +70,11 @@ impl DeletionCounter {
             };
 
             let deleted = count(Some(KeyEvent::Del));
-            self.flushed.add(command.group_ms(), count(None));
+            let flushed = effects.iter().map(|effect| match effect.op {
+                EffectOp::Flush { keys } => keys,
+                _ => 0,
+            });
+            self.flushed.add(command.group_ms(), flushed.fold(count(None), u64::saturating_add));
             self.deleted.add(command.group_ms(), deleted);
             if deleted >= BULK_KEYS_MIN {
                 self.in_bulk.add(command.group_ms(), deleted);

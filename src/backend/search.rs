@@ -6,6 +6,7 @@ use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use sagedb_base::metadata::ClusterMetadata;
+use sagedb_protocol::cross_shard::CatalogChange;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
@@ -54,7 +55,14 @@ pub trait Search: Send + Sync {
         protocol: Protocol,
     ) -> ResultFuture<'a, Reply, SearchError>;
 
-    /// Drops the indexes of one database or of all. Returns whether there were any.
+    /// The current catalog, and what remains of it without the indexes of one database or of all.
+    fn catalog_change(
+        &self,
+        database: Option<u8>,
+        deadline: Deadline,
+    ) -> ResultFuture<'_, CatalogChange, SearchError>;
+
+    /// Drops those indexes, for a flush that goes page by page. Returns whether there were any.
     fn drop_indexes(
         &self,
         database: Option<u8>,

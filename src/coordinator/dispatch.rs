@@ -549,6 +549,8 @@ fn owner<'a>(active: &'a RingSnapshot, write: &ClientWrite) -> Result<&'a Arc<Gr
         ClientWrite::Key(write) => Ok(owner(&write.key)),
         ClientWrite::Txn(txn) => common_owner(&mut txn.keys()),
         ClientWrite::Redis(pipeline) => Ok(owner(&pipeline.route)),
-        ClientWrite::DeleteSpan { .. } | ClientWrite::RaiseVersions(_) => Err(Error::MissingKey),
+        ClientWrite::DeleteSpan { .. }
+        | ClientWrite::DeleteForward { .. }
+        | ClientWrite::RaiseVersions(_) => Err(Error::MissingKey),
     }
 }

@@ -4,7 +4,7 @@
 //! wrong reply: each replica checks whether it leads, and which keys its group owns.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use keyspace::dates::DateConversion;
@@ -38,6 +38,8 @@ pub(super) struct GroupView {
     rotation: AtomicUsize,
     /// Whether discovery should poll all members.
     doubtful: AtomicBool,
+    /// The newest entry that the reply to a scan has shown as applied.
+    pub(super) scanned_index: AtomicU64,
     leader_changed: Notify,
 }
 
@@ -129,6 +131,7 @@ impl GroupView {
             }),
             rotation: AtomicUsize::new(0),
             doubtful: AtomicBool::new(true),
+            scanned_index: AtomicU64::new(0),
             leader_changed: Notify::new(),
         }
     }

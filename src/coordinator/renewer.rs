@@ -47,6 +47,8 @@ struct Awaited {
     /// The end of the last step.
     since: Instant,
     stage: Stage,
+    /// For how long after that a wait needs no explanation.
+    grace: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -61,7 +63,12 @@ enum Stage {
 impl Renewer {
     /// Starts without groups. Each step may wait for slow transfers for up to `delay_max`.
     pub(super) fn start(dispatcher: &Arc<Dispatcher>, holder: Holder, delay_max: Duration) -> Self {
-        let awaited = Awaited { groups: Vec::new(), since: Instant::now(), stage: Stage::Starting };
+        let awaited = Awaited {
+            groups: Vec::new(),
+            since: Instant::now(),
+            stage: Stage::Starting,
+            grace: DETECTION_TIME,
+        };
         let awaited = Arc::new(Mutex::new(awaited));
         let renewing = renew(Arc::clone(dispatcher), holder, Arc::clone(&awaited), delay_max);
         Self { holder, awaited, task: AbortOnDropHandle::new(runtime::spawn(renewing)) }
@@ -70,6 +77,11 @@ impl Renewer {
     /// Adds a participant.
     pub(super) fn include(&self, group: &Arc<GroupView>) {
         self.awaited.lock().groups.push(Arc::clone(group));
+    }
+
+    /// Shortens the time for which a participant may be silent without an explanation.
+    pub(super) fn set_grace(&self, grace: Duration) {
+        self.awaited.lock().grace = grace;
     }
 
     /// Records that a step has ended.
@@ -107,7 +119,7 @@ impl Awaited {
         }
 
         let allowances = self.groups.iter().map(|group| slow_disks::allowance_of(group.id));
-        if waited < DETECTION_TIME + allowances.max()? { Some(TIMEOUT) } else { None }
+        if waited < self.grace + allowances.max()? { Some(TIMEOUT) } else { None }
     }
 }
 

@@ -19,7 +19,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::statistics::ClusterNode;
 use sagedb_types::ring::hash::{HashRange, Token};
 use sagedb_types::ring::ranges;
-use sagedb_types::ring::topology::{Epoch, Topology};
+use sagedb_types::ring::topology::{Epoch, Topology, WrongShard};
 use sagedb_types::url::node_of;
 use tokio::time::Instant;
 
@@ -56,6 +56,15 @@ pub(super) struct Owned {
     /// The last entry that completed or abandoned a move. `None` while a move is pending, or if the
     /// group does not know this epoch of the ring.
     pub(super) last_ended_move: Option<Index>,
+}
+
+/// A group that may have keys of a span.
+pub(super) struct Owner<'a> {
+    pub(super) group: &'a Arc<GroupView>,
+    /// The entry with which its ranges last changed.
+    pub(super) since: Index,
+    /// Empty while it joins or leaves the ring.
+    pub(super) ranges: &'a [HashRange],
 }
 
 impl Owned {
@@ -172,6 +181,28 @@ impl RingSnapshot {
         }
         let owned = self.reported()?;
         Some(owned.into_iter().map(|(_, owned)| owned.owner_since).collect())
+    }
+
+    /// As [`RingSnapshot::owner_since`], with each group and its ranges.
+    pub(super) fn owners_of(&self, span: &Span) -> Option<Vec<Owner<'_>>> {
+        let owners = self.groups_of(span).iter().zip(self.owner_since(span)?);
+        let owners = owners.map(|(group, since)| {
+            let number = self.groups.iter().position(|view| view.id == group.id)?;
+            Some(Owner { group, since, ranges: &self.owned[number].as_ref()?.ranges })
+        });
+        owners.collect()
+    }
+
+    /// The refusal of a request for which some keys have no owner.
+    pub(super) fn wrong_shard(&self) -> WrongShard {
+        WrongShard { epoch: self.topology.epoch, successor: None }
+    }
+
+    /// The level that all groups have reached, as far as they have reported one. A finalized
+    /// cluster must not seem older while a group is down.
+    pub(super) fn level(&self) -> u8 {
+        let levels = self.groups.iter().map(|group| group.level());
+        levels.filter(|level| *level > 0).min().unwrap_or(0)
     }
 
     /// The entry with which a group's ranges last changed, if no keys are to move to or from it.

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use keyspace::redis::error::CommandError;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
 use sagedb_base::small;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::peer::Identity;
+use sagedb_protocol::versions::ATOMIC_FLUSHES;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::ring::RingChange;
@@ -20,10 +22,12 @@ use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_types::url::{host_and_port, node_of};
 use tokio::time::{Instant, sleep};
 
+use crate::backend::Search;
 use crate::backend::{LocalShard, Shard, ShardMember};
 use crate::coordinator::Coordinator;
 use crate::coordinator::group_view::GroupView;
 use crate::coordinator::operations::changing;
+use crate::coordinator::requests::flush::{FlushScope, flush};
 use crate::coordinator::requests::write_all::write_in;
 
 /// For how long a leader's report justifies redirections to it.
@@ -227,8 +231,29 @@ impl Coordinator {
         Ok(self.dispatcher.send(&*self.group_of(replica)?, &scan, deadline).await?.found)
     }
 
-    /// Deletes a span in the group of a replica. Fails while keys move to or from that group: they
-    /// could reach a group that the client has flushed before.
+    /// Whether all groups flush atomically, and list keys in the ways of protocol 7.
+    pub(crate) async fn has_atomic_flushes(&self, deadline: Deadline) -> Result<bool, Error> {
+        Ok(self.dispatcher.ring.active_by(deadline).await?.level() >= ATOMIC_FLUSHES)
+    }
+
+    /// Deletes all keys of one database or of all, atomically: in the group of a replica, or else
+    /// in all groups, together with their indexes.
+    pub(crate) async fn flush(
+        &self,
+        replica: Option<&str>,
+        search: Option<&dyn Search>,
+        database: Option<u8>,
+        deadline: Deadline,
+    ) -> Result<(), CommandError> {
+        let scope = match replica {
+            Some(replica) => FlushScope::Group(self.group_of(replica)?.id),
+            None => FlushScope::Ring(search),
+        };
+        flush(&self.dispatcher, scope, database, deadline).await
+    }
+
+    /// Deletes a span in the group of a replica, page by page. Fails while keys move to or from
+    /// that group: they could reach a group that the client has flushed before.
     pub(crate) async fn flush_shard(
         &self,
         replica: &str,
@@ -245,12 +270,12 @@ impl Coordinator {
             let settled_by = deadline.at_most(REQUEST_TIMEOUT_DEFAULT).fixed();
             while ring.group(group.id).is_some() {
                 if let Some(since) = ring.settled_since(group.id) {
-                    let write = ClientWrite::DeleteSpan {
+                    let mut write = ClientWrite::DeleteSpan {
                         span: span.clone(),
                         limit: u32::MAX,
                         owner_since: Some(since),
                     };
-                    match write_in(&self.dispatcher, &group, write, &deleted, deadline).await {
+                    match write_in(&self.dispatcher, &group, &mut write, &deleted, deadline).await {
                         Err(Error::WrongShard(_)) => {}
                         written => return written.map(drop),
                     }

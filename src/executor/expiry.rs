@@ -66,6 +66,8 @@ fn deadlines(tip: &Tip, effect: &Effect) -> usize {
         | EffectOp::Delete
         | EffectOp::Publish(_)
         | EffectOp::PublishAfter(..)
-        | EffectOp::Notify => 0,
+        | EffectOp::Notify
+        | EffectOp::Flush { .. }
+        | EffectOp::Catalog(_) => 0,
     }
 }

@@ -35,6 +35,7 @@
 
 mod batches;
 mod expiry;
+mod flush;
 pub(crate) mod headroom;
 mod http;
 mod invariants;
@@ -157,7 +158,7 @@ impl Job {
             Self::Step(step) => match &step.work {
                 Work::Txn(txn) => of_txn(txn),
                 Work::Redis { work: RedisWork::Units(units), .. } => of_units(units),
-                Work::Lock | Work::Redis { .. } => 0,
+                Work::Lock | Work::Redis { .. } | Work::Flush { .. } => 0,
             },
             _ => 0,
         }
@@ -426,7 +427,9 @@ impl Executor {
             Job::FirstAttempt(pipeline, _) => {
                 KeySet::declared_by(&ClientWrite::Redis(Arc::clone(pipeline)))
             }
-            Job::Step(step) if matches!(executed, Executed::Waiting(_)) => KeySet::of(&step.lock),
+            Job::Step(step) if matches!(executed, Executed::Waiting(_)) => {
+                KeySet::of(&step.lock).with_spans(flush::locked_spans(step))
+            }
             _ => return,
         };
 
@@ -502,6 +505,9 @@ impl Executor {
                 Executed::Slow
             }
             Job::Action(action) => {
+                if let Some(lock) = self.flush_before(action) {
+                    return Executed::Blocked(vec![lock]);
+                }
                 if let Some(TxnStep::Finish { txn, .. }) = action.txn_step() {
                     self.subtxns.remove(txn);
                 }

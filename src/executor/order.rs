@@ -11,7 +11,8 @@
 //! 2. A unit that has used a key of an earlier job is rolled back, and waits for that job. Reading
 //!    the key counts, because `DEL` of an absent key only reads it.
 //! 3. Jobs wait only for earlier ones, and a transaction only before it holds any lock. So these
-//!    waits form no cycle. Expiry, eviction and moves never wait here.
+//!    waits form no cycle. A flush waits in each group, but loses its locks in the others within a
+//!    second. Expiry, eviction and moves never wait here.
 //! 4. Requests that only read never wait here. Neither do [consumers](may_overtake), because
 //!    their producers may be waiting for the memory that they free.
 
@@ -93,10 +94,9 @@ impl WriteOrder {
     }
 
     /// The last job before `job` that has reserved any key of a span.
-    fn predecessor_in(&self, job: Ticket, span: &Span) -> Option<Ticket> {
-        let overlaps = |other: &Span| !span.clone().within(other.clone()).is_empty();
+    pub(super) fn predecessor_in(&self, job: Ticket, span: &Span) -> Option<Ticket> {
         let by_key = self.keys.iter().filter(|(key, _)| span.holds(key)).map(|(_, owner)| *owner);
-        let by_span = self.spans.iter().filter(|(other, _)| overlaps(other));
+        let by_span = self.spans.iter().filter(|(other, _)| other.overlaps(span));
         by_key.chain(by_span.map(|(_, owner)| *owner)).filter(|owner| *owner < job).max()
     }
 }
@@ -104,6 +104,11 @@ impl WriteOrder {
 impl KeySet {
     pub(super) fn of<'a>(keys: impl IntoIterator<Item = &'a Key>) -> Self {
         Self { keys: keys.into_iter().cloned().collect(), spans: Vec::new() }
+    }
+
+    /// Adds all keys of these spans.
+    pub(super) fn with_spans(self, spans: Vec<Span>) -> Self {
+        Self { spans, ..self }
     }
 
     /// What a write names, except in Redis commands that only read. Scripts and a few commands can
@@ -118,7 +123,9 @@ impl KeySet {
                     }
                 }
             }
-            ClientWrite::DeleteSpan { span, .. } => declared.spans.push(span.clone()),
+            ClientWrite::DeleteSpan { span, .. } | ClientWrite::DeleteForward { span, .. } => {
+                declared.spans.push(span.clone());
+            }
             ClientWrite::Key(_) | ClientWrite::Txn(_) | ClientWrite::RaiseVersions(_) => {}
         }
         declared

@@ -19,14 +19,15 @@ use std::mem;
 use std::sync::Arc;
 
 use keyspace::redis::error::{Abort, CommandError, Wait};
+use keyspace::redis::names::{self, DATABASES};
 use keyspace::redis::reply::Reply;
 use keyspace::{Keyspace, WriteSet};
 use sagedb_base::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Commit, Outcome};
 use sagedb_protocol::cross_shard::{
-    Decided, Phase, Prepared, Provisional, RedisWork, StepReply, Subtxn, TxnId, TxnKey, TxnMessage,
-    TxnOperation, Work, WorkResult,
+    Decided, Phase, Prepared, Provisional, RedisWork, StepReply, Subtxn, Survey, TxnId, TxnKey,
+    TxnMessage, TxnOperation, Work, WorkResult,
 };
 use sagedb_protocol::moves::KeyedWriteId;
 use sagedb_protocol::output::{Applied, Output};
@@ -35,6 +36,7 @@ use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::redis::UnitRunner;
@@ -60,27 +62,18 @@ impl Executor {
     pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
         let txn = step.txn;
         let now = self.now_ms();
-        let lost = Executed::Provisional(StepReply::Lost);
-
-        // The step must continue the subtransaction exactly where the last step has left it.
         let steps_done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
-        match self.subtxns.get(&txn) {
-            Some(held) if step.subtxn.is_some_and(|subtxn| subtxn.id != held.subtxn.id) => {
-                return lost;
-            }
-            // A retry of the last step gets the same reply, unless that was too large to keep.
-            Some(held) if held.subtxn.steps.checked_sub(1) == Some(steps_done) => {
-                return match &held.last_reply {
-                    Some(StepReply::Executed(kept)) if !step.work.is_answered_by(&kept.result) => {
-                        lost
-                    }
-                    Some(kept) => Executed::Provisional(kept.clone()),
-                    None => lost,
-                };
-            }
-            Some(held) if held.subtxn.steps != steps_done || !self.is_valid(held) => return lost,
-            None if step.subtxn.is_some() && !planted::bug(Bug::IgnoreSubtxn) => return lost,
-            Some(_) | None => {}
+        if let Some(reply) = self.reply_without_work(step) {
+            return Executed::Provisional(reply);
+        }
+
+        // Only if each group has the expected ranges do they have each key once.
+        if step.work.owner_since().is_some_and(|since| since != self.state().owner_since()) {
+            self.subtxns.remove(&txn);
+            return Executed::Refused(self.state().wrong_shard().into());
+        }
+        if let Work::Flush { catalog, .. } = &step.work {
+            return self.lock_databases(step, catalog.as_ref(), inputs);
         }
 
         if inputs.limit.is_inline() && step.lock.len() > INLINE_WORK_MAX {
@@ -89,7 +82,7 @@ impl Executor {
 
         // A listing waits for prepared transactions, because they may have been acknowledged. They
         // wait for no lock, so this causes no deadlock.
-        if let Work::Redis { work: RedisWork::List(span), .. } = &step.work
+        if let Some(span) = step.work.listed()
             && let Some(key) = self.state().open_txns.first_locked(span)
         {
             return Executed::Blocked(vec![key.clone()]);
@@ -113,16 +106,24 @@ impl Executor {
         if let Err(executed) = self.lock(step, inputs) {
             return executed;
         }
-        let Some(held) = self.subtxns.get_mut(&txn) else { return lost };
+        let Some(held) = self.subtxns.get_mut(&txn) else {
+            return Executed::Provisional(StepReply::Lost);
+        };
+        if let Some(span) = step.work.listed() {
+            held.listed
+                .extend((0..DATABASES).filter(|database| names::has_keys_in(*database, span)));
+        }
         held.fields.observe(&step.work, held.instant.1 / 1000);
 
         // Execute the work on the transaction's write set. The tip does not change yet.
         let (client, role) = match &step.work {
-            Work::Redis { client, work: RedisWork::List(_), .. } => {
+            Work::Redis { client, .. } if step.work.listed().is_some() => {
                 (Some(&**client), ViewRole::Lister)
             }
             Work::Redis { client, .. } => (Some(&**client), ViewRole::Participant(&held.locked)),
-            Work::Lock | Work::Txn(_) => (None, ViewRole::Participant(&held.locked)),
+            Work::Lock | Work::Txn(_) | Work::Flush { .. } => {
+                (None, ViewRole::Participant(&held.locked))
+            }
         };
         let ts = held.ts;
         let now_us = held.instant.1;
@@ -177,6 +178,34 @@ impl Executor {
         Executed::Provisional(reply)
     }
 
+    /// The reply to a step that doesn't continue its subtransaction exactly where the last step has
+    /// left it.
+    fn reply_without_work(&self, step: &TxnOperation) -> Option<StepReply> {
+        let steps_done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
+        match self.subtxns.get(&step.txn) {
+            Some(held) if step.subtxn.is_some_and(|subtxn| subtxn.id != held.subtxn.id) => {
+                Some(StepReply::Lost)
+            }
+            // A retry of the last step gets the same reply, unless that was too large to keep.
+            Some(held) if held.subtxn.steps.checked_sub(1) == Some(steps_done) => {
+                match &held.last_reply {
+                    Some(StepReply::Executed(kept)) if !step.work.is_answered_by(&kept.result) => {
+                        Some(StepReply::Lost)
+                    }
+                    Some(kept) => Some(kept.clone()),
+                    None => Some(StepReply::Lost),
+                }
+            }
+            Some(held) if held.subtxn.steps != steps_done || !self.is_valid(held) => {
+                Some(StepReply::Lost)
+            }
+            None if step.subtxn.is_some() && !planted::bug(Bug::IgnoreSubtxn) => {
+                Some(StepReply::Lost)
+            }
+            Some(_) | None => None,
+        }
+    }
+
     /// What a step must wait for before it locks its keys.
     fn wait_before(&self, step: &TxnOperation, inputs: &Inputs) -> Option<Wait> {
         if inputs.is_paced && inputs.full.is_none() && grows(&step.work) {
@@ -195,19 +224,24 @@ impl Executor {
     }
 
     /// Locks all keys of a step, or none. Opens the subtransaction if there is none.
-    fn lock(&mut self, step: &TxnOperation, inputs: &Inputs) -> Result<(), Executed> {
+    pub(super) fn lock(&mut self, step: &TxnOperation, inputs: &Inputs) -> Result<(), Executed> {
         let txn = step.txn;
         let now = self.now_ms();
         let tip = self.batches.tip.state();
 
-        for key in &step.lock {
-            tip.check_owned(key).map_err(|wrong| Executed::Refused(wrong.into()))?;
+        // The locks of a flush belong to every group, and only a flush may take them.
+        if !matches!(step.work, Work::Flush { .. }) {
+            for key in &step.lock {
+                if names::locked_database(key).is_some() {
+                    return Err(Executed::Refused(Error::BadRequest("the key is reserved".into())));
+                }
+                tip.check_owned(key).map_err(|wrong| Executed::Refused(wrong.into()))?;
+            }
         }
 
         // The deciding group logs the messages, and subscribers don't follow one that has left.
         if tip.owns_nothing() && tip.group.as_ref().is_some_and(|(id, _)| *id == txn.decides) {
-            let epoch = tip.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
-            return Err(Executed::Refused(WrongShard { epoch, successor: None }.into()));
+            return Err(Executed::Refused(tip.wrong_shard().into()));
         }
 
         // Check all new keys before locking any.
@@ -234,6 +268,8 @@ impl Executor {
                 fields: ExpiringFields::default(),
                 timeout_ms: step.timeout_ms,
                 renewed: now,
+                listed: BTreeSet::new(),
+                next_catalog: None,
             };
 
             // If the client has sent this idempotency key before, that attempt has ended by now,
@@ -302,12 +338,16 @@ impl Executor {
             return Executed::Unlogged(index, Outcome::Applied(applied));
         }
 
-        let work = match self.subtxns.get(txn) {
-            Some(held) => held.locked.len() + held.writes.effects().len(),
-            None => 0,
+        let (work, is_flush) = match self.subtxns.get(txn) {
+            Some(held) => {
+                let work = held.locked.len() + held.writes.effects().len() + self.flush_work(held);
+                (work, held.flushed().next().is_some())
+            }
+            None => (0, false),
         };
         let is_too_large = inputs.limit.is_inline() && work > INLINE_WORK_MAX;
-        if is_too_large || (*phase == Phase::Prepare && self.is_slow(inputs, work)) {
+        let merges_overlay = is_flush || *phase == Phase::Prepare;
+        if is_too_large || (merges_overlay && self.is_slow(inputs, work)) {
             return Executed::Slow;
         }
 
@@ -348,7 +388,8 @@ impl Executor {
 
         // Refuse here, and not at a step: by now, all groups have looked for the result of an
         // earlier attempt. A vote or a decision needs as many copies as the effects do.
-        let commits_effects = *phase != Phase::Validate && !held.writes.effects().is_empty();
+        let commits_effects =
+            *phase != Phase::Validate && (is_flush || !held.writes.effects().is_empty());
         if let Some(refusal) = &self.write_refusal
             && (commits_effects || !others.is_empty())
         {
@@ -358,6 +399,9 @@ impl Executor {
         self.rebase_writes(&mut held, inputs);
         if let Err(error) = self.assert_complete(&held) {
             return Executed::Refused(error);
+        }
+        if is_flush && commits_effects {
+            self.add_flush_effects(&mut held);
         }
 
         match phase {
@@ -471,12 +515,15 @@ fn too_many_txns() -> Error {
 /// Whether the work of a step can add data.
 fn grows(work: &Work) -> bool {
     match work {
-        Work::Lock => false,
+        Work::Lock | Work::Flush { .. } => false,
         Work::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
         Work::Redis { work, .. } => match work {
             RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
             RedisWork::Record(_) => true,
-            RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_) => false,
+            RedisWork::Fetch(_)
+            | RedisWork::List(_)
+            | RedisWork::Awaited(_)
+            | RedisWork::Survey { .. } => false,
         },
     }
 }
@@ -496,7 +543,7 @@ fn execute_work(
     }
 
     let (client, work) = match work {
-        Work::Lock => return Ok(WorkResult::None),
+        Work::Lock | Work::Flush { .. } => return Ok(WorkResult::None),
         Work::Txn(txn) => return http::txn(db, txn).map(WorkResult::Txn),
         Work::Redis { client, work, .. } => (client, work),
     };
@@ -528,15 +575,8 @@ fn execute_redis_work(
             }
             WorkResult::Items(items)
         }
-        RedisWork::List(span) => {
-            let mut keys = Vec::new();
-            for key in db.keys(span.clone())? {
-                let key = key?;
-                db.budget.reserve(key.as_bytes().len() + size_of::<Key>())?;
-                keys.push(key);
-            }
-            WorkResult::Keys(keys)
-        }
+        RedisWork::List(span) => survey(db, span, Survey::Keys(usize::MAX))?,
+        RedisWork::Survey { span, want, .. } => survey(db, span, *want)?,
         RedisWork::Awaited(keys) => {
             WorkResult::Keys(keys.iter().filter(|key| blocked.is_awaited(key)).cloned().collect())
         }
@@ -545,6 +585,26 @@ fn execute_redis_work(
                 db.replay(effect)?;
             }
             WorkResult::Recorded(effects.len())
+        }
+    })
+}
+
+/// Lists or counts the group's keys of a span, with the transaction's own changes.
+fn survey(db: &Keyspace<'_>, span: &Span, want: Survey) -> Result<WorkResult, CommandError> {
+    Ok(match want {
+        Survey::Keys(limit) => {
+            let mut keys = Vec::new();
+            for key in db.keys(span.clone())?.take(limit) {
+                let key = key?;
+                db.budget.reserve(key.as_bytes().len() + size_of::<Key>())?;
+                keys.push(key);
+            }
+            WorkResult::Keys(keys)
+        }
+        Survey::Count => WorkResult::Counted(None, db.count(span.clone())? as u64),
+        Survey::Sample => {
+            let keys = db.estimate(span)?;
+            WorkResult::Counted(db.key_near(span.clone(), db.random(keys))?, keys as u64)
         }
     })
 }

@@ -233,7 +233,7 @@ impl<'a> Meter<'a> {
     ) -> Result<usize, Abort> {
         match step.work {
             Work::Lock => Ok(least_weight(self.tip, step.lock.iter())),
-            Work::Txn(_) | Work::Redis { .. } => self.weigh(db),
+            Work::Txn(_) | Work::Redis { .. } | Work::Flush { .. } => self.weigh(db),
         }
     }
 }

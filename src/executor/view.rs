@@ -331,6 +331,10 @@ impl Base for View<'_> {
         Ok(Some(count))
     }
 
+    fn estimate(&self, span: &Span) -> usize {
+        self.state.map.ranks(span).len() + self.written(span.clone(), 0).count()
+    }
+
     fn key_near(&self, span: &Span, rank: usize) -> Option<Key> {
         let ranks = self.state.map.ranks(span);
         self.state.map.range(ranks.start + rank..ranks.end).next().map(|stored| stored.key)

@@ -16,6 +16,7 @@ use sagedb_protocol::kv::{Batched, BatchedOp, Get, Read, WriteRequest, Written};
 use sagedb_protocol::output::SpanProgress;
 use sagedb_protocol::peer::Lane;
 use sagedb_protocol::settings::Settings;
+use sagedb_protocol::versions::ATOMIC_FLUSHES;
 use sagedb_protocol::watch::Scope;
 use sagedb_rpc::{Caller, Dialer, RpcTarget, Service, check_clients};
 use sagedb_types::deadline::Deadline;
@@ -226,15 +227,18 @@ impl Kv for ForwardingReplica {
 
     fn write_all(&self, write: ClientWrite, deadline: Deadline) -> ResultFuture<'_, Deleted> {
         Box::pin(async move {
-            let request = WriteRequest { write, write_id: None };
+            let level = self.group.replica.state.read(|state| state.level);
+            let write = if level >= ATOMIC_FLUSHES { write.forward(None) } else { write };
+            let mut request = WriteRequest { write, write_id: None };
 
             // Each write does one bounded step, so repeat the write until no keys are left.
             let mut deleted = 0;
             loop {
-                match self.write(&request, deadline).await.and_then(Written::typed) {
-                    Ok(Written { at, output: SpanProgress { keys, more }, .. }) => {
-                        deleted += u64::from(keys);
-                        if !more {
+                match self.write(&request, deadline).await.and_then(Written::typed::<SpanProgress>)
+                {
+                    Ok(Written { at, output, .. }) => {
+                        deleted += u64::from(output.keys);
+                        if !request.write.advance(output) {
                             return Ok(Deleted { at: vec![at], keys: deleted });
                         }
                         presence::record_progress();

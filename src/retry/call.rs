@@ -24,7 +24,7 @@ use sagedb_types::http::members::MemberChange;
 use sagedb_types::http::ring::ShardingAdvice;
 use sagedb_types::ids::{Index, RequestId};
 use sagedb_types::kv::consistency::Consistency;
-use sagedb_types::kv::scan::{Found, GroupScan, Scan};
+use sagedb_types::kv::scan::{DatedScan, Found, GroupScan, Scan};
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 
 /// A request to a group.
@@ -286,14 +286,39 @@ impl Call for Scan {
 
     fn reply(response: Response) -> Option<Result<GroupScan, Error>> {
         match response {
-            // Without a key, there is no position to resume from.
-            Response::Scanned(Ok(GroupScan {
-                found: Found::Page { items, more: true }, ..
-            })) if items.is_empty() => None,
+            Response::Scanned(Ok(part)) if is_stuck(&part) => None,
             Response::Scanned(result) => Some(result),
             _ => None,
         }
     }
+}
+
+/// A scan whose reply names the group's last flush.
+pub(crate) struct Dated<'a>(pub(crate) &'a Scan);
+
+impl Call for Dated<'_> {
+    type Reply = DatedScan;
+
+    fn kind(&self) -> RequestKind {
+        RequestKind::read(self.0.consistency)
+    }
+
+    fn request(&self, attempt: Attempt) -> Request {
+        Request::DatedScan { scan: self.0.clone(), deadline: attempt.deadline, id: attempt.id }
+    }
+
+    fn reply(response: Response) -> Option<Result<DatedScan, Error>> {
+        match response {
+            Response::DatedScan(Ok(dated)) if is_stuck(&dated.part) => None,
+            Response::DatedScan(result) => Some(result),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a page promises more keys, but has none to resume from.
+fn is_stuck(part: &GroupScan) -> bool {
+    matches!(&part.found, Found::Page { items, more: true } if items.is_empty())
 }
 
 impl Call for WatchRequest {

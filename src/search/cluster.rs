@@ -19,6 +19,7 @@ use sagedb_base::limits::{
     EXECUTION_TIME_MAX, PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX,
 };
 use sagedb_base::metadata::ClusterMetadata;
+use sagedb_protocol::cross_shard::CatalogChange;
 use sagedb_protocol::search::{IndexQuery, SearchReply, SearchTask};
 use sagedb_search::aggregate::{Cursors, Owner, Page};
 use sagedb_search::{Catalog, Change, Definition, IndexId, Outcome, Request};
@@ -195,6 +196,19 @@ impl Search for ClusterSearch {
                 return Err(CommandError::syntax().into());
             }
             self.cursor(searcher, args, protocol, CursorId::Changed).await
+        })
+    }
+
+    fn catalog_change(
+        &self,
+        database: Option<u8>,
+        deadline: Deadline,
+    ) -> ResultFuture<'_, CatalogChange, SearchError> {
+        Box::pin(async move {
+            let current = self.cache.read(Consistency::Linearizable, deadline).await?;
+            let mut rest = Catalog::clone(&current.catalog);
+            let next = if rest.flush(database) { Some(rest.encode().into()) } else { None };
+            Ok(CatalogChange { version: current.version, next })
         })
     }
 

@@ -8,7 +8,8 @@
 //! 1. A new index is published empty, before its scan reads any item. From then on, the map marks
 //!    its keys, so the scan can't miss a change.
 //! 2. Publishing is a compare-and-set, because the map may have been replaced: by a snapshot, which
-//!    has no indexes, or by the clone to which a large entry was applied, which has older ones.
+//!    has no indexes, or by the clone to which a large entry was applied, which has older ones. A
+//!    flush replaces the indexes, too.
 //! 3. After such a replacement, the indexer keeps only the indexes that the new map has, too. That
 //!    map has marked their keys without a gap, and has only missed the clearing of some marks.
 //! 4. Indexes are served round-robin, for dirty keys and for scans. A step that runs out of time

@@ -136,14 +136,15 @@ async fn answer_query(
     deadline: Deadline,
 ) -> Result<SearchReply, SearchError> {
     // Find the index. A fresh catalog is good enough even if a concurrent change has replaced it.
-    let definition = {
+    let (definition, catalog_version) = {
         let state = replica.state.shared();
         let definition = catalog_of(&state)?.get(IndexId(query.index)).cloned();
         let is_outdated = state.catalog.version > query.catalog_version;
         if is_outdated && (definition.is_none() || !query.is_catalog_fresh) {
             return Ok(SearchReply::NewerCatalog(state.catalog.clone()));
         }
-        definition.ok_or_else(|| Error::unavailable("the shard doesn't have the index yet"))?
+        let missing = || Error::unavailable("the shard doesn't have the index yet");
+        (definition.ok_or_else(missing)?, state.catalog.version)
     };
 
     let request = contain(|| Request::parse(&definition, &query.args, query.seed))?;
@@ -155,6 +156,7 @@ async fn answer_query(
     let wait_max = request.timeout().unwrap_or(WAIT_MAX).min(WAIT_MAX);
     let parsed = Arc::new(ParsedQuery {
         definition,
+        catalog_version,
         request,
         is_only_group: search.is_only_group,
         was_slow,
@@ -217,6 +219,8 @@ async fn attempt(
 
 struct ParsedQuery {
     definition: Arc<Definition>,
+    /// The catalog in which it was found.
+    catalog_version: u64,
     request: Request,
     is_only_group: bool,
     /// An entry of [`ShardSearch::was_slow`].
@@ -231,6 +235,13 @@ impl ParsedQuery {
         bytes_max: usize,
         budget: &Budget,
     ) -> Result<SearchReply, CommandError> {
+        // A flush may have dropped the index since. Other groups may have answered before that.
+        if state.catalog.version > self.catalog_version
+            && catalog_of(state)?.get(self.definition.id()).is_none()
+        {
+            return Ok(SearchReply::NewerCatalog(state.catalog.clone()));
+        }
+
         let version = IndexVersion::of(&state.map, &self.definition)?;
 
         let mut view = SearchView::new(state, Vec::new());

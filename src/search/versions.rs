@@ -116,6 +116,18 @@ impl Indexes for Published {
     fn memory_of(&self, key: &Key) -> usize {
         self.versions.iter().map(|version| version.index.bytes_of(key)).sum()
     }
+
+    fn without(&self, database: u8) -> Option<Arc<dyn Indexes>> {
+        let mut versions = self.versions.clone();
+        versions.retain(|version| version.index.definition().database() != database);
+        if versions.len() == self.versions.len() {
+            return None;
+        }
+
+        let memory = versions.iter().map(|version| version.memory() as u64).sum();
+        let catalog = self.catalog.clone();
+        Some(Arc::new(Self { catalog, versions, spans: Arc::clone(&self.spans), memory }))
+    }
 }
 
 impl IndexVersion {

@@ -81,7 +81,7 @@ impl Copying {
         };
         let is_moved =
             |key: &Key| is_reached(key) && contains(&self.ranges.0, self.state.token(key));
-        let changed = state.map.changed_since(&self.state.map).into_iter().filter(is_moved);
+        let changed = state.map.changed_since(&self.state.map, is_moved);
         let mut items = BTreeMap::new();
         for key in changed {
             let item = state.map.get(&key);

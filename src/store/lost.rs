@@ -13,6 +13,7 @@ use keyspace::Effect;
 use keyspace::chunk::Chunk;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
+use keyspace::redis::names;
 use sagedb_types::key::Key;
 
 /// The losses of a salvaged state.
@@ -31,6 +32,8 @@ pub struct Lost {
     pub(crate) suspects_all: bool,
     /// The keys that would count as lost, but that the log has replaced or deleted.
     replaced: BTreeSet<Key>,
+    /// The databases in which it has deleted all keys.
+    flushed: BTreeSet<u8>,
 }
 
 /// The keys between two intact keys, without these. `None` means no limit.
@@ -67,7 +70,11 @@ impl Lost {
         }
 
         let is_known = match effect.op {
-            EffectOp::Publish(_) | EffectOp::PublishAfter(..) | EffectOp::Notify => return true,
+            EffectOp::Publish(_)
+            | EffectOp::PublishAfter(..)
+            | EffectOp::Notify
+            | EffectOp::Flush { .. }
+            | EffectOp::Catalog(_) => return true,
             EffectOp::Put { .. } | EffectOp::Restore(_) | EffectOp::Delete => true,
             // Only the write that creates a key can give it the version 1.
             EffectOp::Mutate(_) | EffectOp::Splice { .. } if effect.version == 1 => true,
@@ -78,6 +85,12 @@ impl Lost {
             | EffectOp::RestoreFrom { .. } => !self.contains(effect.input()),
         };
         self.record(&effect.key, is_known)
+    }
+
+    /// Records that all keys of a database are deleted, so that none of them is lost any more.
+    pub(in crate::store) fn flush(&mut self, database: u8) {
+        self.flushed.insert(database);
+        self.named.retain(|key| names::database_of(key) != Some(database));
     }
 
     /// As [`Lost::admit`], for a chunk of a key that moves here from another group.
@@ -103,6 +116,7 @@ impl Lost {
     }
 
     fn is_suspect(&self, key: &Key) -> bool {
-        self.suspects_all || self.ranges.iter().any(|range| range.contains(key))
+        let is_flushed = names::database_of(key).is_some_and(|own| self.flushed.contains(&own));
+        !is_flushed && (self.suspects_all || self.ranges.iter().any(|range| range.contains(key)))
     }
 }

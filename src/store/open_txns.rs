@@ -1,13 +1,15 @@
 //! A participant's two-phase commit state: open cross-shard transactions and their key locks.
 //!
 //! A group locks keys from `Prepare` to `Finish`: see [`sagedb_protocol::cross_shard`]. Any lock
-//! blocks other writers, and a write lock also blocks readers.
+//! blocks other writers, and a write lock also blocks readers. A flush has the
+//! [lock of a database](names::database_lock), which counts as a write lock on each of its keys.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use keyspace::redis::names;
 use sagedb_base::invariant;
 use sagedb_base::limits::{OLD_TXNS_MAX, OPEN_TXNS_MAX};
 use sagedb_protocol::backup::FrozenTxns;
@@ -33,6 +35,8 @@ pub struct OpenTxns {
     prepared: OrdMap<TxnId, Arc<Prepared>>,
     decided: OrdMap<SessionWriteId, Decided>,
     locks: OrdMap<Key, Lock>,
+    /// The databases whose locks are among those.
+    flushed: Vec<u8>,
 }
 
 /// The lock of a key.
@@ -66,12 +70,37 @@ impl OpenTxns {
 
     /// Whether a transaction may write the key.
     pub fn may_write(&self, key: &Key) -> bool {
-        matches!(self.locks.get(key), Some(Lock::Write(_)))
+        matches!(self.lock_of(key), Some(Lock::Write(_)))
     }
 
     /// Whether a transaction has a read or write lock on the key.
     pub fn locks(&self, key: &Key) -> bool {
-        self.locks.contains_key(key)
+        self.lock_of(key).is_some()
+    }
+
+    /// The lock of a key, or else that of its database.
+    #[inline]
+    fn lock_of(&self, key: &Key) -> Option<&Lock> {
+        let own = self.locks.get(key);
+        if own.is_some() || !self.has_flush() {
+            return own;
+        }
+        self.locks.get(&names::database_lock(names::database_of(key)?))
+    }
+
+    /// Whether a flush is prepared.
+    pub(crate) fn has_flush(&self) -> bool {
+        !self.flushed.is_empty()
+    }
+
+    /// The prepared flushes, with the locks of their databases.
+    pub(crate) fn flushes(&self) -> impl Iterator<Item = (&Key, TxnId)> {
+        self.flushed.iter().filter_map(|database| {
+            match self.locks.get_key_value(&names::database_lock(*database))? {
+                (key, Lock::Write(txn)) => Some((key, *txn)),
+                (_, Lock::Read(_)) => None,
+            }
+        })
     }
 
     /// Whether the transaction is open.
@@ -86,7 +115,7 @@ impl OpenTxns {
 
     /// The transactions that have locked the key.
     pub(in crate::store) fn holders(&self, key: &Key) -> Vec<TxnId> {
-        match self.locks.get(key) {
+        match self.lock_of(key) {
             None => Vec::new(),
             Some(Lock::Write(txn)) => vec![*txn],
             Some(Lock::Read(_)) => {
@@ -122,8 +151,13 @@ impl OpenTxns {
         old
     }
 
-    /// The first locked key of a span, whether it has a value or not.
+    /// The first locked key of a span, whether it has a value or not. If the span may have keys of
+    /// a locked database, that is the lock of the database.
     pub(crate) fn first_locked(&self, span: &Span) -> Option<&Key> {
+        if let Some((lock, _)) = self.flushes().find(|(lock, _)| names::concerns(lock, span)) {
+            return Some(lock);
+        }
+
         let rest = (Bound::Included(&span.from[..]), Bound::Unbounded);
         let (first, _) = self.locks.range::<_, [u8]>(rest).next()?;
         if span.holds(first) { Some(first) } else { None }
@@ -152,6 +186,12 @@ impl OpenTxns {
         self.locks.keys()
     }
 
+    /// The locks that concern these spans.
+    pub(crate) fn locked_in(&self, spans: &[Span]) -> Vec<Key> {
+        let is_meant = |key: &&Key| spans.iter().any(|span| names::concerns(key, span));
+        self.locked().filter(is_meant).cloned().collect()
+    }
+
     /// Records a prepared transaction and locks its keys.
     pub(in crate::store) fn prepare(&mut self, txn: TxnId, prepared: Arc<Prepared>) {
         invariant!(!self.has_prepared(&txn), "transaction {txn:?} is prepared twice");
@@ -163,6 +203,8 @@ impl OpenTxns {
         for key in prepared.written() {
             self.locks.insert(key.clone(), Lock::Write(txn));
         }
+        self.flushed.extend(prepared.flushed());
+        self.flushed.sort_unstable();
         for key in &prepared.read {
             let readers =
                 if let Some(Lock::Read(readers)) = self.locks.get(key) { *readers } else { 0 };
@@ -173,7 +215,10 @@ impl OpenTxns {
 
     /// Whether another transaction has a lock that this one needs.
     fn conflicts_with(&self, prepared: &Prepared) -> bool {
+        let has_locks =
+            |database| self.locked().any(|key| names::database_of(key) == Some(database));
         prepared.written().any(|key| self.locks(key))
+            || prepared.flushed().any(has_locks)
             || prepared.read.iter().any(|key| self.may_write(key))
     }
 
@@ -190,6 +235,7 @@ impl OpenTxns {
         for key in prepared.written() {
             self.locks.remove(key);
         }
+        self.flushed.retain(|database| self.locks.contains_key(&names::database_lock(*database)));
         for key in &prepared.read {
             match self.locks.get_mut(key) {
                 Some(Lock::Read(readers)) if *readers > 1 => *readers -= 1,

@@ -21,7 +21,7 @@ use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::moves::replacement::{Holdings, Replacements};
 use sagedb_protocol::moves::{Incoming, Moves, Ranges};
-use sagedb_protocol::watch::{Event, HistoryEvent, KeysMoved};
+use sagedb_protocol::watch::{Change, Event, HistoryEvent, KeysMoved};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, Index, LogId, StateHash};
@@ -43,6 +43,8 @@ use crate::store::open_txns::OpenTxns;
 
 /// The most that an item takes in a snapshot besides its key and value, in bytes.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
+/// See [`State::overdue_flush`].
+const FLUSH_OVERDUE_MS: u64 = 1000;
 /// See [`State::unlogged_expiry`].
 const DUE_KEYS_MAX: usize = 1024;
 
@@ -157,6 +159,7 @@ impl State {
 
         // Only the group that serves a key reports its changes. Staging keys are internal.
         let is_hidden = event.change.channel().is_none()
+            && !matches!(event.change, Change::Flush { .. })
             && self.hidden().is_some_and(|hidden| hidden.hide(self.token(&event.key)));
         if is_hidden || names::staging_token(&event.key).is_some() {
             return;
@@ -186,15 +189,21 @@ impl State {
         if self.owns_nothing() {
             return None;
         }
-        if self.retains_expired() {
+        if self.postpones_expiry() {
             // Expired keys stay in the map for now, so only future expiries count.
             return self.map.next_expiry(self.clock.saturating_add(1));
         }
 
         // A locked key is not removed before its transaction has ended.
         let is_free = |(_, key): &(_, Key)| !self.open_txns.locks(key);
-        let first = [self.map.expiries(0).find(is_free), self.map.field_expiries().find(is_free)];
+        let first = [self.map.expiries().find(is_free), self.map.field_expiries().find(is_free)];
         first.into_iter().flatten().map(|(expires, _)| expires).min()
+    }
+
+    /// Whether no expired value may be removed now. A prepared flush has chosen a version above all
+    /// of its database, and removing the fields of a hash would raise that of the hash.
+    pub(in crate::store) fn postpones_expiry(&self) -> bool {
+        self.open_txns.has_flush() || self.retains_expired()
     }
 
     /// Whether an import has asked the group to [keep expired values](names::retention).
@@ -219,6 +228,15 @@ impl State {
     /// The open transactions that a reader of the key has to wait for.
     pub(crate) fn txns_before_read(&self, key: &Key) -> Vec<TxnId> {
         if self.is_undecided(key, self.clock) { self.open_txns.holders(key) } else { Vec::new() }
+    }
+
+    /// The name of the group whose decision a prepared flush still lacks well after its timeout.
+    pub(crate) fn overdue_flush(&self, now: TimestampMs) -> Option<String> {
+        let (_, txn) = self.open_txns.flushes().next()?;
+        if now < self.open_txns.prepared(&txn)?.timeout_at.saturating_add(FLUSH_OVERDUE_MS) {
+            return None;
+        }
+        Some(self.claim.as_ref()?.topology.group(txn.decides)?.name.clone())
     }
 
     /// The number of idempotency keys that the group remembers.
@@ -413,6 +431,12 @@ impl State {
             return Ok(());
         }
         Err(WrongShard { epoch: claim.topology.epoch, successor })
+    }
+
+    /// The refusal of a request whose coordinator has an outdated view of the ring.
+    pub(crate) fn wrong_shard(&self) -> WrongShard {
+        let epoch = self.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
+        WrongShard { epoch, successor: None }
     }
 
     /// The entry with which the group's ranges last changed; 0 without a claim.

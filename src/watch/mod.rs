@@ -293,8 +293,9 @@ impl Hub {
         deadline: Deadline,
     ) -> Result<Option<Index>, Error> {
         match self.read_for(group, watch, from, deadline).await {
-            Ok(batch) => Ok(batch.events.iter().find_map(|(_, event)| match event.change {
+            Ok(batch) => Ok(batch.events.iter().find_map(|(at, event)| match event.change {
                 Change::DroppedValue { oldest } => Some(oldest.saturating_sub(1)),
+                Change::Flush { .. } => Some(at.index),
                 _ => None,
             })),
             Err(Error::Compacted { oldest }) => {
@@ -316,7 +317,7 @@ impl Hub {
         let request =
             WatchRequest { selection: interest.selection(filters), from, bytes, ..at_end() };
         let mut batch = self.source.read_old(group, request, deadline).await?;
-        batch.events.retain(|(_, event)| matches(filters, &event.key));
+        batch.events.retain(|(_, event)| matches(filters, event));
         Ok(batch)
     }
 

@@ -11,17 +11,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use keyspace::redis::names;
 use parking_lot::Mutex;
 use sagedb_base::knobs;
 use sagedb_base::limits::{
     WATCH_LINGER, WATCH_LOOK_EVENTS, WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_STEP_BYTES, WATCH_WAIT,
 };
 use sagedb_base::runtime;
-use sagedb_protocol::watch::{ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest};
+use sagedb_protocol::watch::{
+    Change, ChangePosition, Event, Filter, KeysMoved, WatchBatch, WatchRequest,
+};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::key::Key;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -98,9 +100,12 @@ impl WatcherEntry {
     }
 }
 
-/// Whether a watcher with these filters watches a key.
-pub(super) fn matches(filters: &[Filter], key: &Key) -> bool {
-    filters.iter().any(|filter| filter.matches(key))
+/// Whether an event concerns a watcher with these filters.
+pub(super) fn matches(filters: &[Filter], event: &Event) -> bool {
+    if let Change::Flush { .. } = event.change {
+        return filters.iter().any(|filter| names::concerns(&event.key, &filter.span()));
+    }
+    filters.iter().any(|filter| filter.matches(&event.key))
 }
 
 /// What a watcher reads from a tail.
@@ -204,7 +209,7 @@ impl Tail {
             for (looked, (position, reported)) in state.events.range(skipped..).enumerate() {
                 let event = match reported {
                     _ if *position < from => None,
-                    TailEvent::Change(event) if matches(filters, &event.key) => Some(event),
+                    TailEvent::Change(event) if matches(filters, event) => Some(event),
                     TailEvent::Change(_) => None,
                     TailEvent::Moved(moved) if events.is_empty() => {
                         entry.first.store(first + looked as u64, Ordering::Relaxed);
@@ -354,10 +359,12 @@ impl TailState {
     fn push(&mut self, position: ChangePosition, reported: TailEvent) {
         let number = self.first + self.events.len() as u64;
         match &reported {
-            TailEvent::Change(event) => {
+            TailEvent::Change(event) if !matches!(event.change, Change::Flush { .. }) => {
                 self.index.of_key(event.key.as_str()).for_each(|entry| entry.look_at(number));
             }
-            TailEvent::Moved(_) => self.index.all().for_each(|entry| entry.look_at(number)),
+            TailEvent::Change(_) | TailEvent::Moved(_) => {
+                self.index.all().for_each(|entry| entry.look_at(number));
+            }
         }
 
         self.bytes += reported.bytes();

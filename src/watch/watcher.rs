@@ -184,7 +184,7 @@ impl Watcher {
     pub(crate) async fn next(&mut self) -> Result<Notification, String> {
         loop {
             // Buffered changes come first.
-            self.end_at_dropped_value()?;
+            self.end_at_missing_changes()?;
             if let Some(change) = self.pop() {
                 return Ok(change);
             }
@@ -386,11 +386,12 @@ impl Watcher {
         Ok(Notification::Progress(self.resume()))
     }
 
-    /// Ends the watch if the next change lacks a value that the client needs. The final position is
-    /// that of this change, so an attempt to resume is refused.
-    fn end_at_dropped_value(&mut self) -> Result<(), String> {
+    /// Ends the watch if the next change lacks a value that the client needs, or is a flush that
+    /// names no keys. The final position is that of this change, so an attempt to resume is
+    /// refused.
+    fn end_at_missing_changes(&mut self) -> Result<(), String> {
         if let Some((position, event)) = self.buffer.front()
-            && let (Change::DroppedValue { .. }, Interest::Values) =
+            && let (Change::DroppedValue { .. } | Change::Flush { .. }, Interest::Values) =
                 (&event.change, &self.watch.interest)
         {
             self.cursors[self.after_buffer.0].next = *position;

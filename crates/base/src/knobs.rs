@@ -71,6 +71,8 @@ knobs! {
 
     /// The most keys of a span that one entry deletes. No other write is applied meanwhile.
     SPAN_DELETES_MAX = 4096, tiny: 1;
+    /// Watchers get each deletion of a flush if those of a database take at most this many bytes.
+    FLUSH_EVENT_BYTES_MAX = 2 * MIB, tiny: 128;
     /// A move of fewer bytes than this is not split into smaller ones.
     UNSPLIT_MOVE_BYTES = MIB, tiny: KIB;
     /// An entry of a move has no further items once it has this many bytes.

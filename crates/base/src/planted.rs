@@ -64,6 +64,9 @@ bugs! {
     /// A leader that hands over keeps its lease, although its successor doesn't wait. Breaks
     /// linearizability. Visible as stale reads from a leader that hears nothing after a handover.
     KeepLease = "keep-lease",
+    /// A flush goes page by page, as before the cluster is finalized. Breaks linearizability.
+    /// Visible as a key that is still there after another one was found absent.
+    StepwiseFlush = "stepwise-flush",
     /// A node delivers a message without waiting for its predecessors in other groups. Visible as
     /// messages of one connection that overtake each other.
     UnorderedMessages = "unordered-messages",

@@ -15,6 +15,7 @@ use crate::event::KeyEvent;
 use crate::item::{Expiry, Item, Version};
 use crate::key::Key;
 use crate::limits::{EFFECT_OVERHEAD_BYTES, VALUE_BYTES_MAX};
+use crate::redis::names;
 use crate::value::{Data, Rope, Value};
 
 /// One change of one key.
@@ -72,6 +73,15 @@ pub enum EffectOp {
     },
     /// As [`EffectOp::Publish`], but after the messages of its connection in other logs.
     PublishAfter(Box<Message>, Predecessors),
+    /// Removes all keys of the database whose [lock](names::database_lock) is the
+    /// effect's key. The effect's version is above all of theirs. Since version 7.
+    Flush {
+        /// About their number, for the listing of an archive.
+        keys: u64,
+    },
+    /// Replaces the catalog of search indexes, unless the stored one is at least as new. The
+    /// effect's version is that of the catalog. Since version 7.
+    Catalog(Box<str>),
 }
 
 /// The most [`Predecessors`]: as many as a ring can have groups.
@@ -151,9 +161,18 @@ impl Effect {
             EffectOp::PublishAfter(message, after) => {
                 message.channel.len() + message.data.len() + after.bytes()
             }
-            EffectOp::Delete | EffectOp::SetExpiry(_) | EffectOp::Notify => 0,
+            EffectOp::Catalog(text) => text.len(),
+            EffectOp::Delete
+            | EffectOp::SetExpiry(_)
+            | EffectOp::Notify
+            | EffectOp::Flush { .. } => 0,
         };
         EFFECT_OVERHEAD_BYTES + self.key.as_bytes().len() + data
+    }
+
+    /// The database that it flushes, if it does.
+    pub fn flushed(&self) -> Option<u8> {
+        if let EffectOp::Flush { .. } = self.op { names::locked_database(&self.key) } else { None }
     }
 
     /// The key whose item [`Effect::apply`] takes: that of the effect, unless it copies another.
@@ -198,7 +217,11 @@ impl Effect {
                 self.mutate(&mut item, ts);
                 Some(item)
             }
-            EffectOp::Publish(_) | EffectOp::PublishAfter(..) | EffectOp::Notify => input,
+            EffectOp::Publish(_)
+            | EffectOp::PublishAfter(..)
+            | EffectOp::Notify
+            | EffectOp::Flush { .. }
+            | EffectOp::Catalog(_) => input,
         }
     }
 

@@ -85,6 +85,11 @@ impl Span {
         *self.from <= *key.as_bytes() && self.to.as_ref().is_none_or(|to| key.as_bytes() < to)
     }
 
+    /// Whether a key can be in both spans.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        !self.clone().within(other.clone()).is_empty()
+    }
+
     /// Whether the span contains no keys.
     pub fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)

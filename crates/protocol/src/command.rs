@@ -28,8 +28,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cross_shard::{Decided, Decision, Prepared, TxnId, TxnStep};
 use crate::moves::replacement::ReplaceStep;
-use crate::moves::{KeyedWriteId, MoveStep};
-use crate::output::Applied;
+use crate::moves::{KeyedWriteId, MoveStep, Ranges};
+use crate::output::{Applied, SpanProgress};
 use crate::redis::Pipeline;
 
 /// The most writes in one [`Action::Acknowledge`]: one for each slot of a session.
@@ -234,6 +234,18 @@ pub enum ClientWrite {
     RaiseVersions(Version),
     /// Executes a Redis client's commands.
     Redis(Arc<Pipeline>),
+    /// As [`ClientWrite::DeleteSpan`], but the result says where the next step begins. Since
+    /// version 7.
+    DeleteForward {
+        /// The rest of the span.
+        span: Span,
+        /// As in [`ClientWrite::DeleteSpan`].
+        limit: u32,
+        /// As in [`ClientWrite::DeleteSpan`].
+        owner_since: Option<Index>,
+        /// Only the keys in these ranges are deleted; `None` for all of the group.
+        ranges: Option<Ranges>,
+    },
 }
 
 impl ClientWrite {
@@ -264,6 +276,34 @@ impl ClientWrite {
         Self::DeleteSpan { span, limit, owner_since: None }
     }
 
+    /// The span whose first keys it deletes, if it does.
+    pub fn deleted_span(&self) -> Option<&Span> {
+        match self {
+            Self::DeleteSpan { span, .. } | Self::DeleteForward { span, .. } => Some(span),
+            Self::Key(_) | Self::Txn(_) | Self::RaiseVersions(_) | Self::Redis(_) => None,
+        }
+    }
+
+    /// Makes the deletion of a span move only forward, in these ranges. Otherwise each step begins
+    /// at the start of the span, in all ranges of its group.
+    #[must_use]
+    pub fn forward(self, ranges: Option<Ranges>) -> Self {
+        match self {
+            Self::DeleteSpan { span, limit, owner_since } => {
+                Self::DeleteForward { span, limit, owner_since, ranges }
+            }
+            other => other,
+        }
+    }
+
+    /// Turns the deletion of a span into its next step. Returns whether there is one.
+    pub fn advance(&mut self, progress: SpanProgress) -> bool {
+        if let (Self::DeleteForward { span, .. }, Some(next)) = (self, progress.next) {
+            span.from = next;
+        }
+        progress.more
+    }
+
     /// The keys that an HTTP write names; a key may occur several times.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let key = if let Self::Key(write) = self { Some(&write.key) } else { None };
@@ -276,7 +316,10 @@ impl ClientWrite {
         match self {
             Self::Key(write) => write.write.grows(),
             Self::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
-            Self::DeleteSpan { .. } | Self::RaiseVersions(_) | Self::Redis(_) => false,
+            Self::DeleteSpan { .. }
+            | Self::DeleteForward { .. }
+            | Self::RaiseVersions(_)
+            | Self::Redis(_) => false,
         }
     }
 
@@ -285,7 +328,10 @@ impl ClientWrite {
         match self {
             Self::Txn(txn) => txn.only_reads(),
             Self::Redis(pipeline) => pipeline.only_reads,
-            Self::Key(_) | Self::DeleteSpan { .. } | Self::RaiseVersions(_) => false,
+            Self::Key(_)
+            | Self::DeleteSpan { .. }
+            | Self::DeleteForward { .. }
+            | Self::RaiseVersions(_) => false,
         }
     }
 }

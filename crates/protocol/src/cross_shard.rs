@@ -124,6 +124,34 @@ pub enum Work {
         /// The work.
         work: RedisWork,
     },
+    /// Flushes the databases whose [locks](keyspace::redis::names::database_lock) the step takes.
+    /// It is the only step of its transaction in this group. Since version 7.
+    Flush {
+        /// Refuse this unless the group has owned the same ranges since this entry.
+        owner_since: Index,
+        /// What becomes of the search indexes, if the step locks their catalog.
+        catalog: Option<CatalogChange>,
+    },
+}
+
+/// The catalog of search indexes before and after a flush.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CatalogChange {
+    /// The version that the coordinator has read. The flush starts again if there is a newer one.
+    pub version: u64,
+    /// The text of the next version; `None` if the flush drops no index.
+    pub next: Option<Arc<str>>,
+}
+
+/// What [`RedisWork::Survey`] returns of a span.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Survey {
+    /// The first keys, at most this many.
+    Keys(usize),
+    /// The number of keys.
+    Count,
+    /// A random key, and about the number of keys.
+    Sample,
 }
 
 /// What a Redis client does in one group.
@@ -139,21 +167,53 @@ pub enum RedisWork {
     Record(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Effect>),
     /// Returns those of the keys on which commands are parked.
     Awaited(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
+    /// Lists or counts this group's keys of a span, and replaces [`RedisWork::List`] since version
+    /// 7. The keys are not locked.
+    Survey {
+        /// The span.
+        span: Span,
+        /// What to return.
+        want: Survey,
+        /// Refuse this unless the group has owned the same ranges since this entry.
+        owner_since: Index,
+    },
 }
 
 impl Work {
+    /// The span whose keys it lists or counts, if it does.
+    pub fn listed(&self) -> Option<&Span> {
+        match self {
+            Self::Redis {
+                work: RedisWork::List(span) | RedisWork::Survey { span, .. }, ..
+            } => Some(span),
+            _ => None,
+        }
+    }
+
+    /// The entry since which the group must have owned the same ranges, if the work needs that.
+    pub fn owner_since(&self) -> Option<Index> {
+        match self {
+            Self::Flush { owner_since, .. }
+            | Self::Redis { work: RedisWork::Survey { owner_since, .. }, .. } => Some(*owner_since),
+            _ => None,
+        }
+    }
+
     /// Whether `result` refuses this work, or accounts for all of it.
     pub fn is_answered_by(&self, result: &WorkResult) -> bool {
         match (self, result) {
             (_, WorkResult::Full(_))
-            | (Self::Lock, WorkResult::None)
+            | (Self::Lock | Self::Flush { .. }, WorkResult::None)
             | (Self::Txn(_), WorkResult::Txn(_)) => true,
-            (Self::Lock | Self::Txn(_), _) => false,
+            (Self::Lock | Self::Txn(_) | Self::Flush { .. }, _) => false,
             (Self::Redis { work, .. }, _) => match (work, result) {
                 (RedisWork::Units(units), WorkResult::Replies(all)) => units.len() == all.len(),
                 (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),
                 (RedisWork::Record(sent), WorkResult::Recorded(count)) => sent.len() == *count,
                 (RedisWork::List(_) | RedisWork::Awaited(_), WorkResult::Keys(_)) => true,
+                (RedisWork::Survey { want, .. }, WorkResult::Keys(_) | WorkResult::Counted(..)) => {
+                    matches!(want, Survey::Keys(_)) == matches!(result, WorkResult::Keys(_))
+                }
                 _ => false,
             },
         }
@@ -201,7 +261,7 @@ pub struct Provisional {
 /// The result of [`Work`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WorkResult {
-    /// Of [`Work::Lock`].
+    /// Of [`Work::Lock`] and [`Work::Flush`].
     None,
     /// The work was refused, because it can add data and this is full.
     Full(Space),
@@ -213,8 +273,10 @@ pub enum WorkResult {
     Items(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Option<Item>>),
     /// Of [`RedisWork::Record`]: the number of effects.
     Recorded(usize),
-    /// Of [`RedisWork::List`] and [`RedisWork::Awaited`].
+    /// Of [`RedisWork::List`], [`RedisWork::Awaited`] and [`Survey::Keys`].
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
+    /// Of [`Survey::Count`], and with a key of [`Survey::Sample`].
+    Counted(Option<Key>, u64),
 }
 
 /// Ends the subtransaction of a transaction in one group.
@@ -299,6 +361,11 @@ impl Prepared {
     /// The keys that the transaction writes; a key may occur several times.
     pub fn written(&self) -> impl Iterator<Item = &Key> {
         self.effects.iter().map(|effect| &effect.key)
+    }
+
+    /// The databases that it flushes.
+    pub fn flushed(&self) -> impl Iterator<Item = u8> {
+        self.effects.iter().filter_map(Effect::flushed)
     }
 }
 

@@ -109,7 +109,7 @@ impl KvRequest {
                 ClientWrite::Txn(Txn::Batch { .. }) => "batch",
                 ClientWrite::Txn(Txn::Atomic { .. }) => "transact",
                 ClientWrite::Redis(_) => "redis",
-                ClientWrite::DeleteSpan { .. } => "deleteKeys",
+                ClientWrite::DeleteSpan { .. } | ClientWrite::DeleteForward { .. } => "deleteKeys",
                 ClientWrite::RaiseVersions(_) => "restore",
             },
         }

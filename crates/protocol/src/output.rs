@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use keyspace::encoding::bounded::bounded;
 use keyspace::redis::error::Abort;
 use keyspace::redis::reply::Reply;
@@ -52,6 +53,13 @@ pub enum Output {
     /// Replaces a result that its coordinator has acknowledged. It occurs only in the state, never
     /// in a reply. Since version 4.
     Acknowledged,
+    /// Keys of a span were deleted, and the rest of the span begins here. Since version 7.
+    DeletedUpTo {
+        /// The number of keys.
+        keys: u32,
+        /// The lower limit of the rest.
+        next: Bytes,
+    },
 }
 
 /// The output of one kind of write.
@@ -78,11 +86,17 @@ pub struct SpanProgress {
     pub keys: u32,
     /// Whether keys are left.
     pub more: bool,
+    /// Where they begin, if the group has said so.
+    pub next: Option<Bytes>,
 }
 
 impl FromOutput for SpanProgress {
     fn from_output(output: Output) -> Option<Self> {
-        if let Output::Deleted { keys, more } = output { Some(Self { keys, more }) } else { None }
+        match output {
+            Output::Deleted { keys, more } => Some(Self { keys, more, next: None }),
+            Output::DeletedUpTo { keys, next } => Some(Self { keys, more: true, next: Some(next) }),
+            _ => None,
+        }
     }
 }
 
@@ -146,6 +160,7 @@ impl Output {
             }
             Self::Replies(replies) => replies.iter().map(Reply::held_bytes).sum::<usize>() as u64,
             Self::Aborted(abort) => abort.to_string().len() as u64,
+            Self::DeletedUpTo { next, .. } => next.len() as u64,
             Self::Written(_)
             | Self::Deleted { .. }
             | Self::RepliesLost(_)

@@ -97,6 +97,12 @@ pub enum Change {
     },
     /// A [`Change::Message`] whose data the replica no longer has.
     DroppedMessage(Message),
+    /// The database whose [lock](keyspace::redis::names::database_lock) is the event's key was
+    /// flushed. Since version 7.
+    Flush {
+        /// Whether each deletion has an event of its own. Watchers don't get this one then.
+        is_itemized: bool,
+    },
 }
 
 impl Change {
@@ -146,7 +152,7 @@ impl Change {
             | Self::Collection { .. }
             | Self::Written { .. }
             | Self::DroppedValue { .. } => "put",
-            Self::Delete => "delete",
+            Self::Delete | Self::Flush { .. } => "delete",
             Self::Expire => "expire",
             Self::Message(_) | Self::DroppedMessage(_) | Self::Notice => "message",
         }

@@ -96,7 +96,9 @@ impl TimeShift {
             | EffectOp::Splice { .. }
             | EffectOp::Publish(_)
             | EffectOp::PublishAfter(..)
-            | EffectOp::Notify => {}
+            | EffectOp::Notify
+            | EffectOp::Flush { .. }
+            | EffectOp::Catalog(_) => {}
         }
     }
 

@@ -60,6 +60,8 @@ pub enum Workload {
     HotKeys,
     /// Write hashes and JSON documents, and read them through an index: is a search ever stale?
     Search,
+    /// Write all keys of a database together, flush it, and read any key: is a flush atomic?
+    Flush,
 }
 
 impl Workload {
@@ -67,6 +69,7 @@ impl Workload {
     pub fn model(self) -> &'static str {
         match self {
             Self::Register | Self::Ledger | Self::Search => "linearizability of each key",
+            Self::Flush => "linearizability of the whole database",
             Self::Stale => "linearizability of each key, and bounded staleness of stale reads",
             Self::ListAppend | Self::Bank => "strict serializability",
             Self::Watch => "exactly-once, ordered delivery of changes",
@@ -93,9 +96,11 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
 
     let keys = by_key(history);
     let mut checked = match workload {
-        Workload::Register | Workload::Ledger | Workload::Stale | Workload::Search => {
-            register::check(&keys)
-        }
+        Workload::Register
+        | Workload::Ledger
+        | Workload::Stale
+        | Workload::Search
+        | Workload::Flush => register::check(&keys),
         Workload::ListAppend => {
             let check = |parts: &[Event]| lists::check(&by_key(parts));
             let anomalies = [lists::check_sets(&keys), of_parts(history, check)].concat();

@@ -185,6 +185,7 @@ fn data(event: &Event) -> Bytes {
         | Change::Message(_)
         | Change::Notice
         | Change::DroppedValue { .. }
+        | Change::Flush { .. }
         | Change::DroppedMessage(_) => (None, None),
     };
 

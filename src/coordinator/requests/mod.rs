@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod batch;
+pub(super) mod flush;
 mod read_txn;
 pub(crate) mod redis;
 pub(crate) mod replicas;

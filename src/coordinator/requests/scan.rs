@@ -4,17 +4,25 @@
 //! If a group has more keys, the page ends at the last key that this group returned, because its
 //! next key is unknown. So a page may be short, but no key is skipped.
 //!
-//! All results must come from one state of the ring. If the ranges of a group have changed, the
-//! coordinator queries all groups again.
+//! All results must come from one state of the ring, and from the same side of each flush. If the
+//! ranges of a group have changed, or it shows a flush that may not have been decided when the scan
+//! began, the coordinator queries all groups again (`docs/decisions/flushes.md`).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures::future::try_join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
+use sagedb_protocol::versions::ATOMIC_FLUSHES;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
-use sagedb_types::kv::scan::{Found, GroupScan, Listed, Scan, Scanned, Want};
+use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::scan::{DatedScan, Found, GroupScan, Listed, Names, Scan, Scanned, Want};
 
 use crate::coordinator::dispatch::Dispatcher;
+use crate::coordinator::group_view::GroupView;
+use crate::retry::call::Dated;
 
 /// The least share of a page that each group may fill, in bytes. So a page of more than 64 groups
 /// may be larger than [`SCAN_PAGE_BYTES_MAX`].
@@ -39,27 +47,75 @@ pub(crate) async fn scan(
         };
 
         let groups = active.groups_of(&scan.span);
-        let of_group = Scan { want: share(scan.want, groups.len()), ..scan.clone() };
-        let parts = groups.iter().map(|group| dispatcher.send(group, &of_group, deadline));
-        let parts: Vec<GroupScan> = try_join_all(parts).await?;
+        let known: Vec<Index> =
+            groups.iter().map(|group| group.scanned_index.load(Relaxed)).collect();
+        let parts = ask_all(dispatcher, groups, &scan, deadline).await?;
 
         // If keys have moved meanwhile, the results could miss or repeat some of them.
-        let owner_since: Vec<Index> = parts.iter().map(|part| part.owner_since).collect();
-        if owner_since == expected {
-            return merge(parts, scan.want);
+        if parts.iter().zip(expected).any(|(dated, since)| dated.part.owner_since != since) {
+            active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
+        } else if parts.iter().zip(known).all(|(dated, known)| dated.last_flush <= known) {
+            return merge(parts.into_iter().map(|dated| dated.part).collect(), &scan.want);
+        } else if deadline.hard().has_passed() {
+            return Err(Error::unavailable("the keys were flushed while they were read"));
         }
-        active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
     }
+}
+
+/// The replies of these groups, in their order. After too many names, the others are not asked.
+async fn ask_all(
+    dispatcher: &Dispatcher,
+    groups: &[Arc<GroupView>],
+    scan: &Scan,
+    deadline: Deadline,
+) -> Result<Vec<DatedScan>, Error> {
+    let is_dated = groups.len() > 1
+        && scan.consistency == Consistency::Linearizable
+        && !matches!(scan.want, Want::Statistics | Want::Cursor(_));
+    let ask = async |group: &GroupView, scan: &Scan| {
+        if !is_dated || group.level() < ATOMIC_FLUSHES {
+            return Ok(DatedScan {
+                part: dispatcher.send(group, scan, deadline).await?,
+                last_flush: 0,
+            });
+        }
+        let dated = dispatcher.send(group, &Dated(scan), deadline).await?;
+        group.scanned_index.fetch_max(dated.part.at.index, Relaxed);
+        Ok::<_, Error>(dated)
+    };
+
+    let mut of_group = Scan { want: share(&scan.want, groups.len()), ..scan.clone() };
+    if !matches!(scan.want, Want::Names { .. }) {
+        return try_join_all(groups.iter().map(|group| ask(group, &of_group))).await;
+    }
+
+    // One group may have all names. So the groups take turns, each with the memory that is left.
+    let mut parts = Vec::new();
+    for group in groups {
+        let dated = ask(group, &of_group).await?;
+        let (Found::Names(Some(names)), Want::Names { bytes, .. }) =
+            (&dated.part.found, &mut of_group.want)
+        else {
+            parts.push(dated);
+            break;
+        };
+        *bytes = bytes.saturating_sub(names.0.iter().map(|name| Names::bytes_of(name)).sum());
+        parts.push(dated);
+    }
+    Ok(parts)
 }
 
 /// What each group is asked for. For a page, that is an even share, plus a quarter, plus
 /// [`SCAN_SLACK_KEYS`]: for 1000 keys of 10 groups, 100 + 25 + 64.
-fn share(want: Want, groups: usize) -> Want {
+fn share(want: &Want, groups: usize) -> Want {
     let groups = u32::try_from(groups.max(1)).unwrap_or(u32::MAX);
-    if let Want::Step(keys) = want {
-        return Want::Step(keys.div_ceil(groups).max(STEP_PART_KEYS_MIN).min(keys));
-    }
-    let Want::Page { limit, bytes, reverse, keys_only } = want else { return want };
+    let Want::Page { limit, bytes, reverse, keys_only } = *want else {
+        let mut own = want.clone();
+        if let Want::Step(keys) | Want::BudgetedStep { keys, .. } = &mut own {
+            *keys = keys.div_ceil(groups).max(STEP_PART_KEYS_MIN).min(*keys);
+        }
+        return own;
+    };
 
     let slack = u32::try_from(SCAN_SLACK_KEYS).unwrap_or(u32::MAX);
     let least = u32::try_from(SCAN_PART_BYTES_MIN).unwrap_or(u32::MAX);
@@ -69,7 +125,7 @@ fn share(want: Want, groups: usize) -> Want {
 }
 
 /// Combines the results of all groups.
-fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
+fn merge(parts: Vec<GroupScan>, want: &Want) -> Result<Scanned, Error> {
     // The scan lags as much as its most stale group. If one lag is unknown, so is the scan's.
     let oldest = |oldest: u64, part: &GroupScan| Some(oldest.max(part.lag_ms?));
     let lag_ms = parts.iter().try_fold(0, oldest);
@@ -78,34 +134,55 @@ fn merge(parts: Vec<GroupScan>, want: Want) -> Result<Scanned, Error> {
     let mut pages = Vec::new();
     let mut count = 0;
     let mut sample = (None, 0);
+    let mut position = None;
+    let mut names = Some(Names::default());
     let mut statistics = Vec::new();
     for part in parts {
         at.push(part.at);
         match (want, part.found) {
-            (Want::Count, Found::Count(keys)) => count += keys,
-            (Want::Page { .. } | Want::Step(_), Found::Page { items, more }) => {
+            (Want::Count | Want::DatabaseSize(_), Found::Count(keys)) => count += keys,
+            (
+                Want::Page { .. } | Want::Step(_) | Want::BudgetedStep { .. },
+                Found::Page { items, more },
+            ) => {
                 pages.push((items, more));
             }
             (Want::Cursor(_) | Want::Random, Found::Sample(key, keys)) => {
                 sample = Found::either(sample, (key, keys));
             }
+            (Want::Cursor(_), Found::Position(found)) => position = Some(found),
+            (Want::Names { .. }, Found::Names(found)) => match (&mut names, found) {
+                (Some(names), Some(mut found)) => names.0.append(&mut found.0),
+                _ => names = None,
+            },
             (Want::Statistics, Found::Statistics(groups)) => statistics.extend(groups),
             _ => return Err(Error::unavailable("the reply of a shard does not match the request")),
         }
     }
 
-    let found = match want {
-        Want::Count => Found::Count(count),
+    let found = match *want {
+        Want::Count | Want::DatabaseSize(_) => Found::Count(count),
+        Want::Names { .. } => {
+            // The order must not depend on the shards. A stable sort merges their sorted runs.
+            if let Some(names) = &mut names {
+                names.0.sort();
+            }
+            Found::Names(names)
+        }
         Want::Statistics => Found::Statistics(statistics),
         Want::Page { limit, bytes, reverse, .. } => {
             merge_pages(pages, (limit as usize, bytes as usize), reverse)
         }
-        Want::Step(_) if pages.len() == 1 => {
+        Want::Step(_) | Want::BudgetedStep { .. } if pages.len() == 1 => {
             let (items, more) = pages.remove(0);
             Found::Page { items, more }
         }
-        Want::Step(_) => merge_pages(pages, (usize::MAX, usize::MAX), false),
-        Want::Cursor(_) | Want::Random => Found::Sample(sample.0, sample.1),
+        Want::Step(_) | Want::BudgetedStep { .. } => {
+            merge_pages(pages, (usize::MAX, usize::MAX), false)
+        }
+        Want::Cursor(_) | Want::Random => {
+            position.map_or(Found::Sample(sample.0, sample.1), Found::Position)
+        }
     };
     Ok(Scanned { at, lag_ms, found })
 }
@@ -147,8 +224,10 @@ mod tests {
 
     use super::*;
 
-    fn page(keys: &BTreeSet<Key>, span: &Span, want: Want) -> (Vec<Listed>, bool) {
-        let Want::Page { limit, bytes, reverse, .. } = want else { panic!("not a page: {want:?}") };
+    fn page(keys: &BTreeSet<Key>, span: &Span, want: &Want) -> (Vec<Listed>, bool) {
+        let Want::Page { limit, bytes, reverse, .. } = *want else {
+            panic!("not a page: {want:?}")
+        };
         let inside = |key: &&Key| {
             *span.from <= *key.as_bytes() && span.to.as_ref().is_none_or(|to| key.as_bytes() < to)
         };
@@ -195,7 +274,7 @@ mod tests {
             let even = limit.div_ceil(u32::try_from(groups).expect("few"));
             let want = Want::Page { limit: even, bytes, reverse, keys_only: true };
             loop {
-                let pages = spread.iter().map(|keys| page(keys, &span, want)).collect();
+                let pages = spread.iter().map(|keys| page(keys, &span, &want)).collect();
                 let bounds = (limit as usize, bytes as usize);
                 let Found::Page { items, more } = merge_pages(pages, bounds, reverse) else {
                     panic!("not a page")

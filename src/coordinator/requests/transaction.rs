@@ -87,6 +87,13 @@ impl From<Error> for TxnStop {
     }
 }
 
+/// The result of [`TxnRetries::begin_in`].
+pub(super) enum Begun {
+    Attempt(Box<TxnAttempt>),
+    /// The caller must choose the groups again, in this ring.
+    NoLeader(Arc<RingSnapshot>),
+}
+
 /// The attempts to commit one transaction.
 pub(super) struct TxnRetries<'a> {
     dispatcher: &'a Arc<Dispatcher>,
@@ -110,9 +117,7 @@ impl<'a> TxnRetries<'a> {
 
     /// Starts an attempt. It sends nothing before its first step.
     pub(super) async fn begin(&self) -> Result<TxnAttempt, Error> {
-        let dispatcher = self.dispatcher;
-        let deadline = self.deadline;
-        let mut ring = dispatcher.ring.active_by(deadline).await?;
+        let mut ring = self.dispatcher.ring.active_by(self.deadline).await?;
         loop {
             let mut declared: SmallMap<GroupId, BTreeSet<Key>> = SmallMap::new();
             for key in &self.keys {
@@ -124,40 +129,56 @@ impl<'a> TxnRetries<'a> {
             }
 
             // The group with the lowest id decides.
-            let mut groups = declared.keys().filter_map(|id| ring.group(*id));
-            // Without a leader in one group, the others would lock their keys in vain.
-            if groups.clone().all(|group| group.leader().is_some())
-                && let Some(deciding) = groups.next().cloned()
-            {
-                let mut slot = dispatcher.slot(&deciding, deadline).await?;
-                // Only with an idempotency key does the decision contain the result.
-                slot.must_acknowledge = self.key.is_some();
-                let id = TxnId { decides: deciding.id, write: slot.write };
-                return Ok(TxnAttempt {
-                    dispatcher: Arc::clone(dispatcher),
-                    id,
-                    renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
-                    key: self.key.clone(),
-                    timeout_ms: self.timeout_ms,
-                    subtxns: SmallMap::new(),
-                    has_effects: false,
-                    ts: None,
-                    instant: 0,
-                    now_us: 0,
-                    times: SmallMap::new(),
-                    ring,
-                    deciding,
-                    slot,
-                    declared,
-                    deadline,
-                });
+            match self.begin_in(&ring, declared.keys().copied().collect()).await? {
+                Begun::Attempt(attempt) => return Ok(TxnAttempt { declared, ..*attempt }),
+                Begun::NoLeader(newer) => ring = newer,
             }
-
-            let limits =
-                groups.filter_map(|group| Some(deadline.during_outage(group.id, group.outage()?)));
-            let until = limits.min().unwrap_or(deadline);
-            ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, until).await?;
         }
+    }
+
+    /// Starts an attempt that declares no keys, if these groups have leaders. The first one
+    /// decides. Otherwise, waits a moment for the leaders.
+    pub(super) async fn begin_in(
+        &self,
+        ring: &Arc<RingSnapshot>,
+        groups: Vec<GroupId>,
+    ) -> Result<Begun, Error> {
+        let dispatcher = self.dispatcher;
+        let deadline = self.deadline;
+        let mut groups = groups.iter().filter_map(|id| ring.group(*id));
+
+        // Without a leader in one group, the others would lock their keys in vain.
+        if groups.clone().all(|group| group.leader().is_some())
+            && let Some(deciding) = groups.next().cloned()
+        {
+            let mut slot = dispatcher.slot(&deciding, deadline).await?;
+            // Only with an idempotency key does the decision contain the result.
+            slot.must_acknowledge = self.key.is_some();
+            let id = TxnId { decides: deciding.id, write: slot.write };
+            return Ok(Begun::Attempt(Box::new(TxnAttempt {
+                dispatcher: Arc::clone(dispatcher),
+                id,
+                renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
+                key: self.key.clone(),
+                timeout_ms: self.timeout_ms,
+                subtxns: SmallMap::new(),
+                has_effects: false,
+                ts: None,
+                instant: 0,
+                now_us: 0,
+                times: SmallMap::new(),
+                ring: Arc::clone(ring),
+                deciding,
+                slot,
+                declared: SmallMap::new(),
+                deadline,
+            })));
+        }
+
+        let limits =
+            groups.filter_map(|group| Some(deadline.during_outage(group.id, group.outage()?)));
+        let until = limits.min().unwrap_or(deadline);
+        dispatcher.ring.refresh(ring, ROUTE_PAUSE_MAX, until).await.map(Begun::NoLeader)
     }
 
     /// Prepares the next attempt after a failed one.
@@ -251,6 +272,13 @@ impl TxnAttempt {
             (Some((_, from)), Some((_, to))) => TimeShift::between(*from, *to),
             _ => TimeShift::default(),
         }
+    }
+
+    /// Makes the unprepared locks end soon if a participant is silent, however often the
+    /// transaction has been retried. They last for at most `grace` and one more timeout.
+    pub(super) fn release_locks_after(&mut self, grace: Duration) {
+        self.timeout_ms = TIMEOUT_MS_MIN;
+        self.renewer.set_grace(grace);
     }
 
     /// Whether a step was sent.

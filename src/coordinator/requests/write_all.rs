@@ -3,7 +3,13 @@
 //! Each log entry deletes a limited number of keys, so the deletion is not atomic. Each step has a
 //! write id, which makes it idempotent. If a step fails after keys were deleted, the outcome is
 //! unknown, and the client can safely retry the request.
+//!
+//! The deletion passes each key once, so that it deletes no key twice. Suppose that north has come
+//! as far as `m`, and then hands ranges to south, which is done. South continues at `m`, but only
+//! in those ranges.
 
+use std::mem;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::join_all;
@@ -11,116 +17,150 @@ use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::presence;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{WriteRequest, Written};
+use sagedb_protocol::moves::Ranges;
 use sagedb_protocol::output::SpanProgress;
+use sagedb_protocol::versions::ATOMIC_FLUSHES;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Error, WriteOutcome};
 use sagedb_types::kv::consistency::GroupIndex;
-use sagedb_types::kv::scan::Deleted;
-use sagedb_types::ring::topology::WrongShard;
+use sagedb_types::kv::scan::{Deleted, Span};
+use sagedb_types::ring::hash::{HashRange, Token};
+use sagedb_types::ring::ranges::{are_same, intersection};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::group_view::GroupView;
-use crate::coordinator::ring_snapshot::RingSnapshot;
+use crate::coordinator::ring_snapshot::{Owner, RingSnapshot};
 
-/// Executes a write in all groups that it concerns, and starts again if keys move meanwhile.
+/// A range that ends where it begins is the whole ring.
+const WHOLE_RING: HashRange = HashRange { after: Token(0), upto: Token(0) };
+
+/// The deletion of a span.
+struct Deletion<'a> {
+    dispatcher: &'a Dispatcher,
+    span: &'a Span,
+    limit: u32,
+    /// What is left of the span in each set of ranges.
+    pending: Vec<(Vec<HashRange>, Span)>,
+    keys: AtomicU64,
+    /// The last entry of each group that has completed some ranges.
+    at: Vec<GroupIndex>,
+}
+
+/// Executes a write in all groups that it concerns.
 pub(crate) async fn write_all(
     dispatcher: &Dispatcher,
     write: &ClientWrite,
     deadline: Deadline,
 ) -> Result<Deleted, Error> {
-    let mut active = dispatcher.ring.active_by(deadline).await?;
-    let deleted = AtomicU64::new(0);
-    // `FLUSHALL` already waits a minute for moves to end. Transfers don't prolong that.
-    let settled_by = if deadline.is_soft() { deadline.fixed() } else { deadline };
-
-    loop {
-        let result = write_once(dispatcher, &active, write, &deleted, deadline).await;
-        let keys = deleted.load(Ordering::Relaxed);
-        let error = match result {
-            Ok(at) => return Ok(Deleted { at, keys }),
-            // Keys may have moved to a group that had already deleted its keys.
-            Err(Error::WrongShard(_)) => {
-                match dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, settled_by).await {
-                    Ok(newer) => {
-                        active = newer;
-                        continue;
-                    }
-                    Err(error) => error,
-                }
-            }
-            Err(error) => error,
+    let ring = dispatcher.ring.active_by(deadline).await?;
+    let keys = AtomicU64::new(0);
+    let ClientWrite::DeleteSpan { span, limit, .. } = write else {
+        let send =
+            async |group| write_in(dispatcher, group, &mut write.clone(), &keys, deadline).await;
+        let results = join_all(ring.groups.iter().map(|group| send(group))).await;
+        let (at, errors): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+        return match worst(errors.into_iter().filter_map(Result::err)) {
+            None => Ok(Deleted { at: at.into_iter().flatten().collect(), keys: 0 }),
+            Some(error) => Err(error),
         };
+    };
 
-        let done = format!("{keys} keys were deleted");
-        return Err(if keys > 0 { error.after(&done) } else { error });
+    let pending = vec![(vec![WHOLE_RING], span.clone())];
+    let mut deletion = Deletion { dispatcher, span, limit: *limit, pending, keys, at: Vec::new() };
+    match (deletion.complete(ring, deadline).await, deletion.keys.into_inner()) {
+        (Ok(()), keys) => Ok(Deleted { at: deletion.at, keys }),
+        (Err(error), 0) => Err(error),
+        (Err(error), keys) => Err(error.after(&format!("{keys} keys were deleted"))),
     }
 }
 
-/// Sends the write to all groups that it concerns. Returns the last entry of each.
-///
-/// # Errors
-/// [`Error::WrongShard`] if keys move between the groups meanwhile.
-async fn write_once(
-    dispatcher: &Dispatcher,
-    active: &RingSnapshot,
-    write: &ClientWrite,
-    deleted: &AtomicU64,
-    deadline: Deadline,
-) -> Result<Vec<GroupIndex>, Error> {
-    let writes = match write {
-        ClientWrite::DeleteSpan { span, limit, .. } => {
-            // With `owner_since`, a group refuses the deletion if its ranges have changed.
-            let wrong = WrongShard { epoch: active.topology.epoch, successor: None };
-            let owner_since = active.owner_since(span).ok_or(wrong)?.into_iter().map(Some);
-            let writes = owner_since.map(|owner_since| ClientWrite::DeleteSpan {
-                span: span.clone(),
-                limit: *limit,
-                owner_since,
-            });
-            active.groups_of(span).iter().zip(writes).collect()
+impl Deletion<'_> {
+    /// Deletes what is pending, and follows the ranges that move meanwhile.
+    async fn complete(
+        &mut self,
+        mut ring: Arc<RingSnapshot>,
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        // A Redis client already waits a minute for moves to end. Transfers don't prolong that.
+        let settled_by = if deadline.is_soft() { deadline.fixed() } else { deadline };
+        loop {
+            if let Some(owners) = ring.owners_of(self.span) {
+                self.delete_in(&owners, deadline).await?;
+            }
+            if self.pending.is_empty() {
+                return Ok(());
+            }
+            ring = self.dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, settled_by).await?;
         }
-        ClientWrite::Key(_)
-        | ClientWrite::Txn(_)
-        | ClientWrite::Redis(_)
-        | ClientWrite::RaiseVersions(_) => {
-            active.groups.iter().map(|group| (group, write.clone())).collect::<Vec<_>>()
-        }
-    };
-
-    let groups = writes.into_iter();
-    let groups = groups.map(|(group, write)| write_in(dispatcher, group, write, deleted, deadline));
-    // Waits for all groups, so that nothing is deleted after the response.
-    let (at, errors): (Vec<_>, Vec<_>) =
-        join_all(groups).await.into_iter().partition(Result::is_ok);
-
-    // An unknown outcome of one group makes the whole outcome unknown.
-    let errors = errors.into_iter().filter_map(Result::err);
-    match errors.max_by_key(|error| error.outcome() == WriteOutcome::Unknown) {
-        None => Ok(at.into_iter().flatten().collect()),
-        Some(error) => Err(error),
     }
+
+    /// Lets each group delete what is pending in its ranges. If those have changed, the rest stays
+    /// pending.
+    async fn delete_in(&mut self, owners: &[Owner<'_>], deadline: Deadline) -> Result<(), Error> {
+        let mut shares = Vec::new();
+        for (pending, span) in mem::take(&mut self.pending) {
+            for Owner { group, since, ranges } in owners {
+                // A group without ranges is asked, too, because a watch needs its position.
+                let own = intersection(&pending, ranges);
+                let is_whole = are_same(&own, ranges);
+                if is_whole || !own.is_empty() {
+                    let (limit, owner_since) = (self.limit, Some(*since));
+                    let write = ClientWrite::DeleteSpan { span: span.clone(), limit, owner_since };
+                    let only = if is_whole { None } else { Some(Ranges(own.clone())) };
+                    let is_new = group.level() >= ATOMIC_FLUSHES;
+                    shares.push((group, own, if is_new { write.forward(only) } else { write }));
+                }
+            }
+        }
+
+        // Waits for all groups, so that nothing is deleted after the response.
+        let sent = shares
+            .iter_mut()
+            .map(|(group, _, write)| write_in(self.dispatcher, group, write, &self.keys, deadline));
+        let results = join_all(sent).await;
+
+        let mut errors = Vec::new();
+        for ((_, own, write), result) in shares.into_iter().zip(results) {
+            match result {
+                Ok(at) => match self.at.iter_mut().find(|known| known.group == at.group) {
+                    Some(known) => known.index = known.index.max(at.index),
+                    None => self.at.push(at),
+                },
+                Err(Error::WrongShard(_)) => {
+                    self.pending.extend(write.deleted_span().map(|rest| (own, rest.clone())));
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        worst(errors.into_iter()).map_or(Ok(()), Err)
+    }
+}
+
+/// An unknown outcome of one group makes the whole outcome unknown.
+fn worst(errors: impl Iterator<Item = Error>) -> Option<Error> {
+    errors.max_by_key(|error| error.outcome() == WriteOutcome::Unknown)
 }
 
 /// Sends the write to one group until it has nothing left to do. Returns the last entry, and adds
-/// the number of deleted keys to `deleted`.
+/// the number of deleted keys to `deleted`. After a failure, `write` is the step that has failed.
 pub(crate) async fn write_in(
     dispatcher: &Dispatcher,
     group: &GroupView,
-    write: ClientWrite,
+    write: &mut ClientWrite,
     deleted: &AtomicU64,
     mut deadline: Deadline,
 ) -> Result<GroupIndex, Error> {
-    let request = WriteRequest { write, write_id: None };
     loop {
-        let Written { at, output: SpanProgress { keys, more }, .. } =
-            dispatcher.write_in(group, &request, deadline).await?.typed()?;
-        deleted.fetch_add(u64::from(keys), Ordering::Relaxed);
-        if !more {
+        let request = WriteRequest { write: write.clone(), write_id: None };
+        let Written { at, output, .. } =
+            dispatcher.write_in(group, &request, deadline).await?.typed::<SpanProgress>()?;
+        deleted.fetch_add(u64::from(output.keys), Ordering::Relaxed);
+        if !write.advance(output) {
             return Ok(at);
         }
         presence::record_progress();
 
-        // Each batch of a long `FLUSHALL` may wait for a failover, as any command may.
+        // Each step may wait for a failover, as any command may.
         if deadline.is_soft() {
             deadline = deadline.restarted();
         }

@@ -76,8 +76,13 @@ impl ExpiringFields {
             }
             _ if self.hashes.is_empty() => {}
             Work::Lock
+            | Work::Flush { .. }
             | Work::Redis {
-                work: RedisWork::Fetch(_) | RedisWork::List(_) | RedisWork::Awaited(_),
+                work:
+                    RedisWork::Fetch(_)
+                    | RedisWork::List(_)
+                    | RedisWork::Awaited(_)
+                    | RedisWork::Survey { .. },
                 ..
             } => {}
             Work::Txn(_) => self.depend_on_all_fields(),

@@ -4,8 +4,10 @@
 pub(super) mod expiring_fields;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use keyspace::WriteSet;
+use keyspace::redis::names;
 use rustc_hash::FxHashMap;
 use sagedb_base::limits::{OPEN_TXNS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_protocol::cross_shard::{StepReply, Subtxn, TxnId};
@@ -43,6 +45,17 @@ pub(super) struct SubtxnState {
     pub(super) timeout_ms: u32,
     /// The group's time at the last step.
     pub(super) renewed: TimestampMs,
+    /// The databases whose keys it has listed or counted.
+    pub(super) listed: BTreeSet<u8>,
+    /// For a flush that drops indexes, the version and the text of the next catalog.
+    pub(super) next_catalog: Option<(u64, Arc<str>)>,
+}
+
+impl SubtxnState {
+    /// The databases that it has locked, to flush them.
+    pub(super) fn flushed(&self) -> impl Iterator<Item = u8> {
+        self.locked.iter().filter_map(names::locked_database)
+    }
 }
 
 /// All subtransactions of a leader, and the holder of each locked key.
@@ -51,6 +64,8 @@ pub(super) struct SubtxnState {
 pub(super) struct Subtxns {
     held: FxHashMap<TxnId, SubtxnState>,
     holders: BTreeMap<Key, TxnId>,
+    /// How many of those keys are the locks of databases.
+    database_locks: usize,
 }
 
 impl Subtxns {
@@ -62,8 +77,14 @@ impl Subtxns {
         self.held.get_mut(txn)
     }
 
+    /// The transaction that has locked a key, or its database.
+    #[inline]
     pub(super) fn holder(&self, key: &Key) -> Option<&TxnId> {
-        self.holders.get(key)
+        let own = self.holders.get(key);
+        if own.is_some() || self.database_locks == 0 {
+            return own;
+        }
+        self.holders.get(&names::database_lock(names::database_of(key)?))
     }
 
     /// The size of all write sets and locks, in bytes.
@@ -79,15 +100,7 @@ impl Subtxns {
     pub(super) fn open(&mut self, txn: TxnId, held: SubtxnState) -> bool {
         // First end the subtransactions that no coordinator can still be using.
         let idle_max = u64::try_from(REQUEST_TIMEOUT_MAX.as_millis()).unwrap_or(u64::MAX);
-        let mut idle = Vec::new();
-        for (id, other) in &self.held {
-            if other.renewed.saturating_add(idle_max) < held.renewed {
-                idle.push(*id);
-            }
-        }
-        for id in idle {
-            self.remove(&id);
-        }
+        self.remove_if(|other| other.renewed.saturating_add(idle_max) < held.renewed);
 
         self.held.len() < OPEN_TXNS_MAX && self.held.insert(txn, held).is_none()
     }
@@ -103,6 +116,7 @@ impl Subtxns {
             held.fields.lock(key, item, now);
         }
         self.holders.insert(key.clone(), txn);
+        self.database_locks += usize::from(names::locked_database(key).is_some());
     }
 
     /// Ends a subtransaction, and unlocks its keys.
@@ -111,7 +125,16 @@ impl Subtxns {
         for key in &held.locked {
             self.holders.remove(key);
         }
+        self.database_locks -= held.flushed().count();
         Some(held)
+    }
+
+    /// Ends the subtransactions that `must_end` selects.
+    pub(super) fn remove_if(&mut self, must_end: impl Fn(&SubtxnState) -> bool) {
+        let ended = self.held.iter().filter(|(_, held)| must_end(held));
+        for txn in ended.map(|(txn, _)| *txn).collect::<Vec<_>>() {
+            self.remove(&txn);
+        }
     }
 
     /// Ends the subtransactions that have timed out by `now` and lock one of these keys.

@@ -2,6 +2,7 @@
 
 mod blocked;
 mod commands;
+mod flushes;
 mod histories;
 mod order;
 mod replication;

@@ -237,6 +237,7 @@ fn show_applied(result: &Result<Output, Decline>) -> String {
         | Output::Acknowledged => {
             format!("{output:?}")
         }
+        Output::DeletedUpTo { keys, next } => format!("deleted {keys} keys, up to {next:?}"),
         Output::Deleted { keys, more } => format!("deleted {keys} keys more={more}"),
     }
 }

@@ -12,6 +12,10 @@ use crate::store::map::indexing::{BACKLOG_BYTES_MAX, ChangeNumber, Indexes, weig
 struct Everything([Span; 1]);
 
 impl Indexes for Everything {
+    fn without(&self, _: u8) -> Option<Arc<dyn Indexes>> {
+        None
+    }
+
     fn spans(&self) -> &[Span] {
         &self.0
     }

@@ -22,6 +22,7 @@ use keyspace::Effect;
 use keyspace::collections::{Collection, Kind, Mutation};
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
+use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use rustc_hash::FxHashMap;
 use sagedb_base::knobs;
@@ -144,6 +145,9 @@ impl Blocked {
 
     /// Records that keys have changed outside of a commit, for example by expiry.
     pub(in crate::executor) fn mark(&mut self, keys: Vec<Key>) {
+        if keys.iter().any(|key| names::locked_database(key).is_some()) {
+            return self.mark_all();
+        }
         self.ready.extend(keys.into_iter().filter(|key| self.queues.contains_key(key)));
     }
 

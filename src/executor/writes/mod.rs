@@ -14,6 +14,7 @@
 //! leader answers the retry with 6 instead of counting to 7.
 
 pub(super) mod blocked;
+mod spans;
 pub(super) mod time_steps;
 
 use std::cell::Cell;
@@ -21,16 +22,14 @@ use std::sync::Arc;
 
 use keyspace::command::Access;
 use keyspace::event::KeyEvent;
-use keyspace::redis::error::{Abort, CommandError, Wait};
-use keyspace::redis::names;
+use keyspace::redis::error::{Abort, Wait};
 use keyspace::redis::reply::Reply;
-use keyspace::{KeptPop, Keyspace, Permission, WriteSet};
+use keyspace::{Keyspace, Permission, WriteSet};
 use sagedb_base::knobs;
-use sagedb_base::limits::WRITE_BYTES_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, ClientWrite, Commit, Outcome};
 use sagedb_protocol::moves::KeyedWriteId;
-use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::output::{Applied, Output, SpanProgress};
 use sagedb_protocol::redis::Unit;
 use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
@@ -38,7 +37,6 @@ use sagedb_types::error::{Decline, Error, Space};
 use sagedb_types::ids::Index;
 use sagedb_types::item::Version;
 use sagedb_types::key::Key;
-use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write::MoveId;
 use sagedb_types::kv::write_id::{SessionWriteId, WriteId};
 use sagedb_types::ring::partitioner::Partitioner;
@@ -49,6 +47,7 @@ use crate::executor::redis::UnitRunner;
 use crate::executor::sampling::Sampler;
 use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
+use crate::executor::writes::spans::delete_span;
 use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::store::dedup::{Dedup, keyed_id};
 use crate::store::state::State;
@@ -115,8 +114,7 @@ impl Executor {
 
         // `delete_span` iterates over the map, so the map must include the overlay's items. After
         // a merge, the tip keeps its map, so applying the step must copy each node that it changes.
-        if matches!(write, ClientWrite::DeleteSpan { .. }) && !self.batches.tip.overlay().is_empty()
-        {
+        if write.deleted_span().is_some() && !self.batches.tip.overlay().is_empty() {
             if self.is_slow(inputs, 0) {
                 return Executed::Slow;
             }
@@ -219,7 +217,7 @@ impl Executor {
         // The response names this entry, and a watch that starts from there would miss further
         // changes within the entry. So later changes of these keys go to a later batch.
         self.batches.seal(write.keys());
-        if let ClientWrite::DeleteSpan { .. } = write {
+        if write.deleted_span().is_some() {
             self.batches.close();
         }
 
@@ -363,7 +361,7 @@ impl Executor {
         }
 
         let check = OrderCheck::new(&self.order, inputs.ticket?);
-        if let ClientWrite::DeleteSpan { span, .. } = write {
+        if let Some(span) = write.deleted_span() {
             check.record(Permission::Flush(span));
         }
         Some(check)
@@ -393,7 +391,21 @@ impl Executor {
                 let outcome = http::txn(db, txn)?.map_err(Decline::Impossible);
                 outcome.map(|outcome| Output::Txn(Arc::new(outcome)))
             }
-            ClientWrite::DeleteSpan { span, limit, .. } => Ok(self.delete_span(db, span, *limit)?),
+            ClientWrite::DeleteSpan { span, limit, .. } => {
+                let SpanProgress { keys, more, .. } =
+                    delete_span(self.state(), db, span, *limit, None)?;
+                Ok(Output::Deleted { keys, more })
+            }
+            ClientWrite::DeleteForward { span, limit, ranges, .. } => {
+                match delete_span(self.state(), db, span, *limit, ranges.as_ref())? {
+                    SpanProgress { keys, next: Some(next), .. } => {
+                        Ok(Output::DeletedUpTo { keys, next })
+                    }
+                    SpanProgress { keys, next: None, .. } => {
+                        Ok(Output::Deleted { keys, more: false })
+                    }
+                }
+            }
             ClientWrite::RaiseVersions(_) => {
                 // An open transaction may already have chosen a version for a new key, below the
                 // raised floor. So wait until no transaction holds a lock.
@@ -407,67 +419,6 @@ impl Executor {
 
         admit(db, None)?;
         Ok(result)
-    }
-
-    /// Deletes the first keys of a span, up to the first locked one. A flush also frees the pages
-    /// that an interrupted restore has left, and drops the kept pops of its lists.
-    fn delete_span(&self, db: &mut Keyspace<'_>, span: &Span, limit: u32) -> Result<Output, Abort> {
-        let tip = self.state();
-
-        // First delete the hidden keys. They hold the pages of unfinished restores, and the copies
-        // of popped elements whose delivery is not confirmed yet (kept pops).
-        let pages = tip
-            .staging_keys(span)
-            .filter(|key| !names::is_kept(key) && tip.check_owned(key).is_ok());
-        let is_flushed = |kept: &Key| {
-            let item = tip.map.get(kept);
-            item.as_ref().and_then(KeptPop::of).is_some_and(|pop| span.holds(&pop.key))
-        };
-
-        let mut staged = pages.chain(tip.kept_pops().filter(is_flushed));
-        for staging in staged.by_ref().take(knobs::SPAN_DELETES_MAX.get()) {
-            db.unstage(&staging)?;
-        }
-
-        // Stop before the first locked key, even if it is absent: its transaction may create it.
-        let mut locked = tip.open_txns.first_locked(span).cloned();
-        let mut keys = tip.range(span).peekable();
-        let limit = (limit as usize).min(knobs::SPAN_DELETES_MAX.get());
-        if locked.is_none() {
-            db.reserve(limit.min(tip.map.ranks(span).len()));
-        }
-
-        let mut visited = 0;
-        let mut deleted = 0;
-        while visited < limit
-            && db.writes().bytes() < WRITE_BYTES_MAX / 2
-            && let Some(stored) =
-                keys.next_if(|stored| locked.as_ref().is_none_or(|locked| stored.key < *locked))
-        {
-            // Expired values are removed, too, but not counted. Others need no second lookup.
-            let existed = if stored.first_expiry().is_some_and(|at| db.has_passed(at)) {
-                db.delete(&stored.key, None)
-            } else {
-                db.delete_found(stored.key, stored.header.version).map(|()| true)
-            };
-            match existed {
-                Ok(existed) => {
-                    visited += 1;
-                    deleted += u32::from(existed);
-                }
-                Err(CommandError::Aborted(Abort::Locked(key))) => locked = Some(key),
-                Err(error) => drop(error.into_reply()?),
-            }
-        }
-
-        // The request waits for a lock only if it has made no progress.
-        match locked {
-            Some(key) if visited == 0 => Err(Abort::Locked(key)),
-            _ => Ok(Output::Deleted {
-                keys: deleted,
-                more: locked.is_some() || keys.next().is_some() || staged.next().is_some(),
-            }),
-        }
     }
 
     /// Deletes the victims that still have the given version.
@@ -560,6 +511,13 @@ impl Executor {
             return Executed::Refused(error);
         }
 
+        // A flush changes keys that the overlay can't name, and that other commits have sealed.
+        let is_flush = effects.first().is_some_and(|effect| effect.flushed().is_some());
+        if is_flush {
+            self.batches.close();
+            self.blocked.mark_all();
+        }
+
         self.blocked.observe(&effects);
         let mut commit = Commit { effects, ..commit };
         let mut applied = Applied { index: Index::default(), ts, result };
@@ -577,7 +535,12 @@ impl Executor {
             self.batches.long_results.push((*write, applied.clone()));
         }
 
-        self.batches.push_commit(self.command(Action::Commit(Arc::new(commit)), ts), items);
+        let command = self.command(Action::Commit(Arc::new(commit)), ts);
+        if is_flush {
+            self.batches.push(command);
+        } else {
+            self.batches.push_commit(command, items);
+        }
         Executed::Logged(applied.index, Outcome::Applied(applied))
     }
 }
@@ -619,10 +582,10 @@ fn check_owned(state: &State, write: &ClientWrite) -> Result<(), WrongShard> {
     match write {
         ClientWrite::Redis(pipeline) => state.check_owned(&pipeline.route),
         ClientWrite::DeleteSpan { owner_since: Some(since), .. }
+        | ClientWrite::DeleteForward { owner_since: Some(since), .. }
             if *since != state.owner_since() =>
         {
-            let epoch = state.claim.as_ref().map_or(0, |claim| claim.topology.epoch);
-            Err(WrongShard { epoch, successor: None })
+            Err(state.wrong_shard())
         }
         _ => write.keys().try_for_each(|key| state.check_owned(key)),
     }

@@ -31,6 +31,7 @@ use crate::raft::shared::shared_state::SharedState;
 use crate::store::apply::work::{self, INLINE_WORK_MAX};
 use crate::store::apply::{ApplyVerdict, apply};
 use crate::store::disk::{self, OpenFile};
+use crate::store::footprint::Retention;
 use crate::store::history::EntryChanges;
 use crate::store::snapshot::{ReceivedSnapshot, SnapshotError, SnapshotFile, Snapshots};
 use crate::store::state::State;
@@ -147,6 +148,7 @@ impl StateMachine {
         let entry = convert::entry(entry);
 
         // Readers keep using the current state meanwhile.
+        let retention = Retention::begin();
         let mut next = self.state.frozen();
         let index = entry.id.index;
         let shared = self.state.clone();
@@ -165,8 +167,15 @@ impl StateMachine {
             mem::replace(state, next)
         });
 
-        // Freeing what only the old state holds may take long.
-        drop(runtime::spawn(in_background(move || drop(old))));
+        // Freeing what only the old state holds may take long. After a flush, that is a whole
+        // database, which a reader or the executor must not be the last to drop.
+        let has_flushed = !self.state.read(|state| state.map.is_of_generation(&old.map));
+        drop(runtime::spawn(async move {
+            if has_flushed {
+                until_unread(&old).await;
+            }
+            in_background(move || drop((old, retention))).await
+        }));
         if let Some(responder) = responder {
             responder.send(verdict);
         }
@@ -181,12 +190,8 @@ impl StateMachine {
         self.changes.restart(snapshot.last.map_or(0, |last| last.index + 1));
         tracing::info!(last = ?snapshot.last, "loading a snapshot");
 
-        // Wait for the readers that hold a frozen clone of the old state. They would keep the old
-        // keys in memory beside the new ones.
-        let deadline = Deadline::after(OLD_READERS_TIMEOUT);
-        while old.map.has_clones() && !deadline.has_passed() {
-            sleep(OLD_READERS_POLL).await;
-        }
+        // Readers would keep the old keys in memory beside the new ones.
+        until_unread(&old).await;
 
         let snapshots = self.snapshots.clone();
         let new = on_disk(move || {
@@ -235,6 +240,14 @@ impl StateMachine {
 
         self.changes.add(changes);
         (results, keys)
+    }
+}
+
+/// Waits for the readers that hold a frozen clone of a state, unless they take too long.
+async fn until_unread(state: &State) {
+    let deadline = Deadline::after(OLD_READERS_TIMEOUT);
+    while state.map.has_clones() && !deadline.has_passed() {
+        sleep(OLD_READERS_POLL).await;
     }
 }
 

@@ -102,7 +102,7 @@ impl Replica {
             let index = self.group.lease.read_index(state)?;
 
             // If keys are long overdue, the read needs a round, which expires them first.
-            if state.map.has_expiring_keys() {
+            if state.map.expiring_keys() > 0 {
                 let late = self.overdue_since();
                 if state.clock < late && state.has_overdue(late) {
                     return None;

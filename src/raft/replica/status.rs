@@ -284,6 +284,7 @@ impl Replica {
             loading: self.storage.snapshots.meter.status(),
             voter_shortage,
             restoring: state.replacements.restoring().map(str::to_owned),
+            flush_awaits: state.overdue_flush(self.time.now().group_ms()),
             quorum,
             pending_write_ms,
             keys: state.client_keys(),

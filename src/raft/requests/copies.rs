@@ -183,6 +183,7 @@ impl Replica {
 
             // The frozen state is copied. The next round copies what has changed since.
             if copying.is_complete() {
+                let measured = self.state.applied_index().unwrap_or(0);
                 self.read_newer_state(copying, None).await?;
                 *rounds += 1;
 
@@ -190,7 +191,7 @@ impl Replica {
                 // So little must be left to copy.
                 let chunks_max = if *rounds < ROUNDS_MAX { 1 } else { LATE_CHUNKS };
                 if copying.fits(chunks_max) {
-                    if let Some(handed_over) = self.hand_ranges_over(request).await? {
+                    if let Some(handed_over) = self.hand_ranges_over(request, measured).await? {
                         self.read_newer_state(copying, Some(handed_over)).await?;
                     } else {
                         sleep(LOCKED_PAUSE).await;
@@ -227,12 +228,16 @@ impl Replica {
     }
 
     /// Stops serving the ranges, and returns the entry that did this, or `None` if transactions
-    /// have locked keys there for too long.
-    async fn hand_ranges_over(&self, request: &CopyRequest) -> Result<Option<Index>, Error> {
+    /// have locked keys there for too long, or a flush has followed the entry `measured`.
+    async fn hand_ranges_over(
+        &self,
+        request: &CopyRequest,
+        measured: Index,
+    ) -> Result<Option<Index>, Error> {
         let CopyRequest { target, started, ranges } = request.clone();
         let step = MoveStep::HandOver { target, started, ranges };
         let deadline = Deadline::sliding(HAND_OVER_TIMEOUT);
-        match self.propose_hand_over(step, &request.ranges.0, deadline).await? {
+        match self.propose_hand_over(step, &request.ranges.0, measured, deadline).await? {
             None => Ok(None),
             Some((index, Outcome::Done)) => Ok(Some(index)),
             Some((_, other)) => Err(Error::unavailable(format!("it can't hand over: {other:?}"))),

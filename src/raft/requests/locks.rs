@@ -16,6 +16,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::hash::HashRange;
 use sagedb_types::timeouts::{distance, progress};
 use tokio::time::timeout;
@@ -78,12 +79,26 @@ impl Replica {
         wait_for_locks(deadline, self.state.after_txns(has_finished)).await
     }
 
+    /// The same for a reader of all keys of these spans.
+    pub(super) async fn wait_for_txns_in(
+        &self,
+        spans: &[Span],
+        deadline: Deadline,
+    ) -> Result<(), Error> {
+        let locked = self.state.shared().open_txns.locked_in(spans);
+        self.wait_for_txns(&locked, deadline).await
+    }
+
     /// Proposes that the group hands ranges over, as soon as no transaction needs them. Returns
     /// `None` if that takes too long; then transactions should continue for a while.
+    ///
+    /// It also returns `None` after a flush since the entry `measured`, as of which little was left
+    /// to copy. No group would serve the ranges while all those deletions are copied.
     pub(crate) async fn propose_hand_over(
         &self,
         step: MoveStep,
         ranges: &[HashRange],
+        measured: Index,
         deadline: Deadline,
     ) -> Result<Option<(Index, Outcome)>, Error> {
         // The exclusive lock keeps new transactions from preparing until the proposal has ended.
@@ -95,6 +110,7 @@ impl Replica {
         };
 
         match timeout(distance::timeout(LOCK_TIMEOUT), free).await {
+            Ok(_) if self.changes.last_flush(&[Span::default()]) > measured => Ok(None),
             Ok(_opening) => self.propose(Action::Move(step), deadline).await.map(Some),
             Err(_) => Ok(None),
         }

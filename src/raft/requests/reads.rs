@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{iter, slice};
 
+use keyspace::redis::names;
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::kv::{Get, Read, ReadAll};
@@ -111,6 +112,11 @@ impl Replica {
     ) -> Result<Option<ClusterMetadata>, Error> {
         self.check_formed()?;
         self.make_fresh(consistency, deadline).await?;
+        if kind == MetadataKind::Catalog && consistency == Consistency::Linearizable {
+            // A flush that has dropped indexes may be acknowledged, although it is only prepared
+            // here.
+            self.wait_for_txns([&names::catalog_lock()], deadline).await?;
+        }
 
         let metadata = self.state.read(|state| match kind {
             MetadataKind::Users => state.users.clone(),

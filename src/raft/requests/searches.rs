@@ -4,7 +4,6 @@
 use sagedb_protocol::search::{GroupSearch, SearchReply};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
-use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 
 use crate::raft::replica::Replica;
@@ -39,13 +38,6 @@ impl Replica {
         }
 
         // A transaction that is only prepared here may have committed in another group.
-        let locked = self.locked_keys(spans);
-        self.wait_for_txns(locked.as_slice(), deadline).await
-    }
-
-    fn locked_keys(&self, spans: &[Span]) -> Vec<Key> {
-        let state = self.state.shared();
-        let locked = state.open_txns.locked();
-        locked.filter(|key| spans.iter().any(|span| span.holds(key))).cloned().collect()
+        self.wait_for_txns_in(spans, deadline).await
     }
 }

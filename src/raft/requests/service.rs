@@ -68,7 +68,9 @@ impl Service for Replica {
         async move {
             let asked = ClientRequest::new(&request);
             match &request {
-                Request::Kv { id: Some(id), .. } | Request::Scan { id: Some(id), .. } => {
+                Request::Kv { id: Some(id), .. }
+                | Request::Scan { id: Some(id), .. }
+                | Request::DatedScan { id: Some(id), .. } => {
                     let answer = async { self.measure(asked, self.answer(from, &request).await) };
                     Box::pin(logs::with_request_id(id.clone(), answer)).await
                 }
@@ -135,9 +137,9 @@ impl ClientRequest {
 fn operation(request: &Request) -> Option<&'static str> {
     Some(match request {
         Request::Kv { request, .. } => request.operation(),
-        Request::Scan { scan, .. } => match scan.want {
-            Want::Count | Want::Statistics => "countKeys",
-            Want::Page { .. } | Want::Step(_) | Want::Cursor(_) | Want::Random => "listKeys",
+        Request::Scan { scan, .. } | Request::DatedScan { scan, .. } => match scan.want {
+            Want::Count | Want::DatabaseSize(_) | Want::Statistics => "countKeys",
+            _ => "listKeys",
         },
         _ => return None,
     })
@@ -157,6 +159,7 @@ fn status(reply: &Response) -> u16 {
     let error = match reply {
         Response::Kv(result) => result.as_ref().err(),
         Response::Scanned(result) => result.as_ref().err(),
+        Response::DatedScan(result) => result.as_ref().err(),
         _ => None,
     };
     error.map_or(200, Error::status)
@@ -231,6 +234,11 @@ impl Replica {
                 let deadline = Deadline::from_wire(*deadline);
                 let scanned = self.with_leader(deadline, || self.scan(scan, deadline));
                 Response::Scanned(Box::pin(scanned).await)
+            }
+            Request::DatedScan { scan, deadline, .. } => {
+                let deadline = Deadline::from_wire(*deadline);
+                let scanned = self.with_leader(deadline, || self.dated_scan(scan, deadline));
+                Response::DatedScan(Box::pin(scanned).await)
             }
             Request::Search { search, deadline } => {
                 let deadline = Deadline::from_wire(*deadline);

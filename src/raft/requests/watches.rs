@@ -4,6 +4,7 @@
 //! replica would report for ever that there are no changes. So the leader confirms such an answer
 //! like a linearizable read, after the wait for changes.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -107,9 +108,7 @@ impl Replica {
         if at_end && !request.span.is_empty() {
             // Another group may have committed and acknowledged the open transactions. A watch from
             // now on must begin after them.
-            let open = self.state.read(|state| state.open_txns.clone());
-            let locked = open.locked().filter(|key| request.span.holds(key));
-            self.wait_for_txns(locked, deadline).await?;
+            self.wait_for_txns_in(slice::from_ref(&request.span), deadline).await?;
         }
 
         let batch = self.check_batch(self.changes.get(request))?;

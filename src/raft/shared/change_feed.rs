@@ -8,6 +8,7 @@ use keyspace::event::KeyEvent;
 use parking_lot::Mutex;
 use sagedb_protocol::watch::{Change, ChangePosition, HistoryEvent, WatchBatch, WatchRequest};
 use sagedb_types::ids::Index;
+use sagedb_types::kv::scan::Span;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 
@@ -108,6 +109,11 @@ impl ChangeFeed {
     /// The oldest entry whose changes are available.
     pub(crate) fn oldest(&self) -> Compacted {
         Compacted { oldest: self.0.history.lock().oldest() }
+    }
+
+    /// See [`ChangeHistory::last_flush`].
+    pub(crate) fn last_flush(&self, spans: &[Span]) -> Index {
+        self.0.history.lock().last_flush(spans)
     }
 
     /// The changes that `request` asks for.

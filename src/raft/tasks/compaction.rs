@@ -127,7 +127,7 @@ pub(crate) async fn run(replica: Replica) {
 
         // The next snapshot is about as large as the newest one, or smaller if keys were deleted.
         let next_bytes = storage.snapshot_bytes().min(state_bytes);
-        // A snapshot in the middle of `FLUSHALL` would be obsolete at once.
+        // A snapshot in the middle of `DELETE /keys` would be obsolete at once.
         let is_demanded = demand.requested_at() > snapshot_last
             || (demand.shrunk_at() > snapshot_last && !is_shrinking);
         let is_due = ((is_demanded && held == 0) || schedule.is_due(held))

@@ -231,11 +231,11 @@ fn victims(
         MemoryPolicy::AllkeysLru => sample(map.len(), samples)
             .filter_map(|rank| map.range(rank..rank + 1).next().filter(is_evictable))
             .collect(),
-        MemoryPolicy::VolatileLru => sample(map.expiries(0).len(), samples)
-            .filter_map(|rank| expiring(map.expiries(rank).next()?).filter(is_evictable))
+        MemoryPolicy::VolatileLru => sample(map.expiring_keys(), samples)
+            .filter_map(|rank| map.find(&map.expiring_key(rank)?).filter(is_evictable))
             .collect(),
         MemoryPolicy::VolatileTtl => {
-            map.expiries(0).filter_map(expiring).filter(is_evictable).take(wanted).collect()
+            map.expiries().filter_map(expiring).filter(is_evictable).take(wanted).collect()
         }
     };
 

@@ -373,13 +373,14 @@ impl Broker {
     async fn deliver_next(&self, reader: &mut KeyReader) -> Result<(), RelayStop> {
         consume_budget().await;
         let notification = reader.watcher.next().await.map_err(RelayStop::Failed)?;
-        if let Notification::Change { event, group, .. } = notification
-            && !names::is_internal(&event.key)
-            && event.change.channel().is_none()
-        {
-            self.tracking.invalidate(&event);
-            if reader.group.is_none_or(|own| own == group) {
-                self.report(&event);
+        if let Notification::Change { event, group, .. } = notification {
+            if let Change::Flush { .. } = event.change {
+                self.tracking.flush();
+            } else if !names::is_internal(&event.key) && event.change.channel().is_none() {
+                self.tracking.invalidate(&event);
+                if reader.group.is_none_or(|own| own == group) {
+                    self.report(&event);
+                }
             }
         }
 

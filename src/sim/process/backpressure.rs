@@ -92,6 +92,10 @@ async fn write_snapshots(replica: &Replica, work: &Mutex<SlowWork>) -> Infallibl
 struct EmptyIndex([Span; 1]);
 
 impl Indexes for EmptyIndex {
+    fn without(&self, _: u8) -> Option<Arc<dyn Indexes>> {
+        None
+    }
+
     fn spans(&self) -> &[Span] {
         &self.0
     }

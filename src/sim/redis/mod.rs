@@ -10,6 +10,7 @@
 //! units     random commands that add and remove data, which must take effect atomically
 //! messages  published messages, which keep the order of their connection
 //! counters  a pipeline that reads and deletes them loses no increment
+//! flushes   a database whose keys are written and flushed together
 //! time      TIME in scripts
 //! backlog   collections that are larger than a chunk
 //! ```
@@ -17,6 +18,7 @@
 mod backlog;
 mod client;
 mod counters;
+mod flushes;
 mod jobs;
 mod lists;
 mod messages;
@@ -41,6 +43,7 @@ use crate::sim::net::{HostAddr, Net};
 use crate::sim::random::{below, one_of, percent};
 use crate::sim::redis::backlog::JobBacklog;
 use crate::sim::redis::client::{ClientContext, SimClient};
+use crate::sim::redis::flushes::Flushes;
 use crate::sim::redis::jobs::Jobs;
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::messages::Messages;
@@ -68,6 +71,7 @@ const LARGE_REPLY_BYTES: usize = 300_000;
 /// The Redis clients of a run.
 pub(in crate::sim) struct RedisClients {
     shared: ClientContext,
+    flushes: Flushes,
     jobs: Jobs,
     lists: Lists,
     messages: Messages,
@@ -93,6 +97,7 @@ impl RedisClients {
     ) -> Arc<Self> {
         Arc::new(Self {
             shared: ClientContext::new(net, coordinators, config),
+            flushes: Flushes::default(),
             jobs: Jobs::default(),
             lists: Lists::default(),
             messages: Messages::default(),
@@ -123,7 +128,8 @@ impl RedisClients {
             let jobs = (!only_units).then(|| self.jobs.run(&self.shared, &self.is_ending));
             let queues = join(OptionFuture::from(workers), OptionFuture::from(jobs));
             let counters = counters::run(&self.shared, &self.is_ending);
-            tokio::join!(biased; clients, messages, self.read_slowly(), queues, counters);
+            let flushes = self.flushes.run(&self.shared, &self.is_ending);
+            tokio::join!(biased; clients, messages, self.read_slowly(), queues, counters, flushes);
 
             while !self.may_read_all.load(Ordering::SeqCst) {
                 sleep(Duration::from_millis(PAUSE_MS_MAX as u64)).await;
@@ -222,6 +228,7 @@ impl RedisClients {
         [
             seen,
             units,
+            self.flushes.violations(),
             self.messages.violations(),
             self.lists.violations(),
             self.queues.violations(),

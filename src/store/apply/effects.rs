@@ -8,12 +8,14 @@ use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::names;
 use sagedb_base::limits::EXPIRIES_MAX;
+use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::watch::{Change, Event};
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 
+use crate::store::apply::flush;
 use crate::store::state::State;
 
 /// Applies one effect of a request at time `ts`.
@@ -36,6 +38,13 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
             (Change::Message((**message).clone()), ts)
         }
         EffectOp::Notify => (Change::Notice, ts),
+        EffectOp::Flush { .. } => return flush::apply(state, effect, ts),
+        EffectOp::Catalog(text) => {
+            if *version > state.catalog.version {
+                state.catalog = ClusterMetadata { version: *version, text: Arc::from(&**text) };
+            }
+            return;
+        }
         EffectOp::Mutate(_) => {
             let mutate = |item: &mut Item| {
                 effect.mutate(item, ts);
@@ -81,14 +90,14 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     });
 }
 
-/// Whether an effect is part of a flush, or of the deletion of a span. Other deletions have events.
-pub(super) fn is_flush(effect: &Effect) -> bool {
+/// Whether an effect deletes one key of a span. Other deletions have events.
+pub(super) fn is_span_deletion(effect: &Effect) -> bool {
     matches!(effect.op, EffectOp::Delete) && effect.event.is_none()
 }
 
-/// The same as [`apply`] for each effect [of a flush](is_flush). Their keys are mostly neighbors,
-/// which the map removes together.
-pub(super) fn apply_flush(state: &mut State, effects: &[Effect], ts: TimestampMs) {
+/// The same as [`apply`] for each [deletion in a span](is_span_deletion). Their keys are mostly
+/// neighbors, which the map removes together.
+pub(super) fn delete_span(state: &mut State, effects: &[Effect], ts: TimestampMs) {
     let keys: Vec<&Key> = effects.iter().map(|effect| &effect.key).collect();
     state.map.remove_all(&keys);
 
@@ -153,7 +162,7 @@ pub(super) fn raise_floor(state: &mut State, effect: &Effect) {
 
 /// Removes expired values and fields, the oldest first, a limited number at a time.
 pub(super) fn remove_expired(state: &mut State) {
-    if !state.retains_expired() {
+    if !state.postpones_expiry() {
         remove_expired_keys(state);
         remove_expired_fields(state);
     }
@@ -202,12 +211,9 @@ fn remove_expired_keys(state: &mut State) {
     // Expired keys that a move hides stay in the map. They could fill every round, so during a move
     // the search continues where the previous entry has stopped.
     let hidden = state.moves.clone().filter(|moves| moves.is_hiding());
-    let first_rank = match hidden.as_ref().and_then(|moves| moves.expired.as_ref()) {
-        Some(last) => state.map.expiry_rank_after(last),
-        None => 0,
-    };
+    let last = hidden.as_ref().and_then(|moves| moves.expired.as_ref());
 
-    let expired = state.map.expiries(first_rank);
+    let expired = state.map.expiries_behind(last);
     let expired = expired.take_while(|(expires, _)| *expires <= state.clock);
     let expired = expired.filter(|(_, key)| !state.open_txns.locks(key)).take(EXPIRIES_MAX);
     let expired: Vec<(TimestampMs, Key)> = expired.collect();
@@ -244,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_flush_applies_as_its_effects_do_one_by_one(
+        fn the_deletion_of_a_span_applies_as_its_effects_do_one_by_one(
             stored in vec("[a-c]{1,3}", 0..40),
             deleted in btree_set("[a-c]{1,3}", 0..40),
             is_salvaged: bool,
@@ -261,7 +267,7 @@ mod tests {
             let deletion = |key: &String| next_effect(&together, key, EffectOp::Delete);
             let effects: Vec<Effect> = deleted.iter().map(deletion).collect();
 
-            apply_flush(&mut together, &effects, 7);
+            delete_span(&mut together, &effects, 7);
             for effect in &effects {
                 apply(&mut singly, effect, 7);
             }

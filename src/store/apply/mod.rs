@@ -32,9 +32,11 @@ use sagedb_types::key::Key;
 use sagedb_types::kv::write_id::SessionWriteId;
 use serde::{Deserialize, Serialize};
 
+use crate::store::apply::effects::is_span_deletion;
 use crate::store::state::State;
 
 mod effects;
+mod flush;
 pub mod moves;
 mod replacement;
 mod ring;
@@ -183,9 +185,9 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
     let effects = if is_torn { &effects[..effects.len() - 1] } else { &effects[..] };
 
-    for run in effects.chunk_by(|one, next| effects::is_flush(one) == effects::is_flush(next)) {
-        if run.first().is_some_and(effects::is_flush) {
-            effects::apply_flush(state, run, ts);
+    for run in effects.chunk_by(|one, next| is_span_deletion(one) == is_span_deletion(next)) {
+        if run.first().is_some_and(is_span_deletion) {
+            effects::delete_span(state, run, ts);
             continue;
         }
 

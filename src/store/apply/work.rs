@@ -20,6 +20,8 @@ use crate::store::state::State;
 pub(crate) const INLINE_WORK_MAX: usize = 16 * 1024;
 /// Copying and hashing this many bytes of a string counts as one unit.
 const STRING_BYTES_PER_UNIT: usize = 4096;
+/// Freeing this many bytes of collections counts as one unit.
+const FREED_BYTES_PER_UNIT: usize = 256;
 
 /// The work of applying a batch to a state; at least 1.
 pub(crate) fn of_batch(state: &State, batch: &Batch) -> usize {
@@ -51,6 +53,12 @@ pub(crate) fn of_item(item: &Item) -> usize {
     1 + item.value.as_string().map_or(0, Rope::len) / STRING_BYTES_PER_UNIT
 }
 
+/// The work of flushing a database, whose keys and elements must be freed.
+pub(crate) fn of_flush(state: &State, database: u8) -> usize {
+    1 + state.map.database_len(database)
+        + state.map.database_memory(database) / FREED_BYTES_PER_UNIT
+}
+
 /// Whether a batch may add data, as opposed to deleting it or changing when it expires.
 pub(crate) fn adds_data(batch: &Batch) -> bool {
     batch.commands.iter().any(|command| match &command.action {
@@ -69,6 +77,8 @@ fn effect_adds_data(effect: &Effect) -> bool {
             | EffectOp::Publish(_)
             | EffectOp::PublishAfter(..)
             | EffectOp::Notify
+            | EffectOp::Flush { .. }
+            | EffectOp::Catalog(_)
             | EffectOp::Mutate(
                 Mutation::Hash(
                     HashMutation::Remove(_)
@@ -105,11 +115,16 @@ fn of_effects(state: &State, effects: &[Effect]) -> usize {
                 work += 1 + mutation.work(|| held().and_then(Value::as_collection));
                 continue;
             }
+            EffectOp::Flush { .. } => {
+                work += effect.flushed().map_or(1, |database| of_flush(state, database));
+                continue;
+            }
             EffectOp::Delete
             | EffectOp::SetExpiry(_)
             | EffectOp::Publish(_)
             | EffectOp::PublishAfter(..)
-            | EffectOp::Notify => 0,
+            | EffectOp::Notify
+            | EffectOp::Catalog(_) => 0,
             EffectOp::Put { .. } | EffectOp::Restore(_) => effect.bytes(),
             EffectOp::Splice { data, .. } => {
                 let string = held().and_then(Value::as_string);

@@ -17,6 +17,7 @@ use std::mem;
 use std::sync::Arc;
 
 use keyspace::invariants::subtract;
+use keyspace::redis::names::{self, DATABASES};
 use memchr::memmem;
 use parking_lot::Mutex;
 use sagedb_base::knobs;
@@ -26,6 +27,7 @@ use sagedb_protocol::watch::{Change, ChangePosition, Event, HistoryEvent, WatchB
 use sagedb_types::codec;
 use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
+use sagedb_types::kv::scan::Span;
 use serde::{Deserialize, Serialize};
 
 use crate::store::history::payloads::{PayloadClass, Payloads};
@@ -109,12 +111,33 @@ pub(crate) struct ChangeHistory {
     messages_from: Index,
     /// The index of the next entry.
     to: Index,
+    /// For each database, an entry after which none has flushed it.
+    last_flushes: [Index; DATABASES as usize],
 }
 
 impl ChangeHistory {
     /// Starts a window of `bytes_max` bytes before entry `next`.
     pub(crate) fn new(bytes_max: usize, next: Index) -> Self {
-        Self { bytes_max, from: next, messages_from: next, to: next, ..Self::default() }
+        let last_flushes = [next.saturating_sub(1); DATABASES as usize];
+        Self {
+            bytes_max,
+            from: next,
+            messages_from: next,
+            to: next,
+            last_flushes,
+            ..Self::default()
+        }
+    }
+
+    /// An entry after which none has flushed a database that may have keys in these spans.
+    pub(crate) fn last_flush(&self, spans: &[Span]) -> Index {
+        let mut last = 0;
+        for (database, flushed_at) in (0..).zip(self.last_flushes) {
+            if flushed_at > last && spans.iter().any(|span| names::has_keys_in(database, span)) {
+                last = flushed_at;
+            }
+        }
+        last
     }
 
     /// Drops everything. The next entry is `next`.
@@ -176,6 +199,12 @@ impl ChangeHistory {
     /// Records the changes of entry `index`.
     pub(crate) fn record(&mut self, index: Index, events: impl IntoIterator<Item = HistoryEvent>) {
         for (part, mut event) in (0..).zip(events) {
+            if let HistoryEvent::Change(Event { key, change: Change::Flush { .. }, .. }) = &event
+                && let Some(database) = names::locked_database(key)
+            {
+                self.last_flushes[usize::from(database)] = index;
+            }
+
             let position = ChangePosition { index, part };
             let payload = match &mut event {
                 HistoryEvent::Change(event) => self.payloads.take(position, &mut event.change),
@@ -308,6 +337,12 @@ impl ChangeHistory {
         position: ChangePosition,
         payload: Option<PayloadClass>,
     ) -> Option<Event> {
+        // A filter can't tell whether it has keys of a database, so the watcher decides.
+        if let Change::Flush { is_itemized } = event.change {
+            let wants_keys = !selection.keys.is_empty() || !selection.values.is_empty();
+            return if wants_keys && !is_itemized { Some(event.clone()) } else { None };
+        }
+
         // The change with its payload, or `None` if the payload was dropped.
         let whole = || match payload {
             Some(class) => self.payloads.get(class, position),

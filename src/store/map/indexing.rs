@@ -44,6 +44,10 @@ pub(crate) trait Indexes: Any + Send + Sync {
 
     /// The share of one key in that memory.
     fn memory_of(&self, key: &Key) -> usize;
+
+    /// The same without the indexes of a database; `None` if it has none. They count as new ones,
+    /// which have scanned no key.
+    fn without(&self, database: u8) -> Option<Arc<dyn Indexes>>;
 }
 
 /// The number of a change of a covered key. Later changes have higher numbers.
@@ -119,6 +123,15 @@ impl Map {
                 indexing.dirty.remove(key.as_bytes());
                 indexing.backlog_bytes -= mark.weight;
             }
+        }
+    }
+
+    /// Empties the indexes of a database, whose keys then need no marks.
+    pub(super) fn reset_indexes(&mut self, database: u8) {
+        if let Some(indexing) = &mut self.indexing
+            && let Some(rest) = indexing.indexes.without(database)
+        {
+            Arc::make_mut(indexing).indexes = rest;
         }
     }
 

@@ -1,32 +1,31 @@
 //! The keys of a group with their items, and an index of those that expire.
 //!
 //! A small item is [packed](Item::pack) into the record of its key. For a large one, that record is
-//! empty, and the item is in a second map, where it can change in place. A clone takes O(1).
+//! empty, and the item is in the [partition] of its database, where it can change in place. A clone
+//! takes O(1).
 
 pub(crate) mod indexing;
+mod partition;
 pub(crate) mod reallocation;
 
 use std::borrow::Borrow;
-use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
+use std::{iter, mem};
 
-use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use keyspace::invariants::subtract;
 use keyspace::redis::names;
-use keyspace::redis::names::DATABASES;
 use keyspace::tree::{APPENDED_RUN, Diff, PREFETCHED_MAX, Record, Tree};
 use sagedb_types::clock::TimestampMs;
-use sagedb_types::item::{Item, ItemHeader};
+use sagedb_types::item::{Item, ItemHeader, Version};
 use sagedb_types::key::Key;
 use sagedb_types::kv::scan::Span;
 
-use crate::store::digest::{HashSum, item_hash};
 use crate::store::map::indexing::{Indexing, mark_dirty};
+use crate::store::map::partition::{
+    Partition, expiry_name, first_field_expiry, large_memory, merge_expiries, split_expiry,
+};
 
-/// The memory of a large item besides its key and value, in bytes.
-const LARGE_OVERHEAD_BYTES: usize = 192;
 /// [`Map::into_items`] removes this many keys at a time.
 const RELEASED_RUN: usize = 256;
 
@@ -34,17 +33,9 @@ const RELEASED_RUN: usize = 256;
 #[derive(Clone, Debug, Default)]
 pub struct Map {
     records: Tree,
-    large: OrdMap<Key, Item>,
-    /// Keyed by the expiry time, big-endian, followed by the key.
-    expiries: Tree,
-    /// The same for the first field of each hash that expires. Such a hash is always large.
-    field_expiries: Tree,
-    /// The number of keys in each database that expire.
-    expiring: [u64; DATABASES as usize],
-    bytes: u64,
-    large_hash: HashSum,
-    large_memory: usize,
-    /// Shared with the clones since the last step of a [`reallocation`].
+    /// By [number](Partition::number_of), up to the last one that has had a key.
+    partitions: Vec<Partition>,
+    /// Shared with the clones since the last flush, or the last step of a [`reallocation`].
     generation: Arc<()>,
     /// The search indexes of this replica, if there are any.
     indexing: Option<Arc<Indexing>>,
@@ -83,6 +74,11 @@ impl Map {
         Arc::strong_count(&self.generation) > 1
     }
 
+    /// Whether no flush and no step of a [`reallocation`] separates two clones of a map.
+    pub(crate) fn is_of_generation(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.generation, &other.generation)
+    }
+
     /// The number of keys.
     pub fn len(&self) -> usize {
         self.records.len()
@@ -95,15 +91,13 @@ impl Map {
 
     /// The size of all keys and values, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.partitions.iter().map(|partition| partition.bytes).sum()
     }
 
     /// The approximate memory usage of the map, in bytes.
     pub fn memory(&self) -> u64 {
-        (self.records.memory()
-            + self.expiries.memory()
-            + self.field_expiries.memory()
-            + self.large_memory) as u64
+        let others: usize = self.partitions.iter().map(Partition::memory).sum();
+        (self.records.memory() + others) as u64
     }
 
     /// The approximate memory that removing a key frees, in bytes.
@@ -116,14 +110,15 @@ impl Map {
 
     /// A hash of all keys and items, in O(1).
     pub(in crate::store) fn hash(&self) -> u64 {
-        self.records.summary().digest.wrapping_add(self.large_hash.get())
+        let large = self.partitions.iter().map(|partition| partition.large_hash.get());
+        large.fold(self.records.summary().digest, u64::wrapping_add)
     }
 
     /// The item of a key.
     #[inline]
     pub fn get(&self, key: &Key) -> Option<Item> {
         match self.records.get(key.as_bytes())? {
-            [] => self.large.get(key).cloned(),
+            [] => self.get_large(key).cloned(),
             packed => Some(Item::unpack(packed)),
         }
     }
@@ -136,7 +131,7 @@ impl Map {
     /// The header of a key's item.
     pub fn header(&self, key: &Key) -> Option<ItemHeader> {
         match self.records.get(key.as_bytes())? {
-            [] => self.large.get(key).map(Item::header),
+            [] => self.get_large(key).map(Item::header),
             packed => Some(ItemHeader::unpack(packed)),
         }
     }
@@ -149,7 +144,7 @@ impl Map {
 
     /// The item of a key, unless it is small.
     pub(crate) fn get_large(&self, key: &Key) -> Option<&Item> {
-        self.large.get(key)
+        self.partition(names::database_of(key))?.large.get(key)
     }
 
     /// The ranks of the keys in a span. The rank of a key is the number of keys before it.
@@ -187,8 +182,11 @@ impl Map {
     /// As [`Map::items`], but releases each item that it has returned, and the indexes at once. So
     /// a clone that is consumed this way retains only the replaced values of the remaining keys.
     pub(in crate::store) fn into_items(self) -> impl Iterator<Item = (Key, Item)> {
-        let Self { records, large, generation, .. } = self;
-        let mut rest = Self { records, large, generation, ..Self::default() };
+        let mut rest = Self { indexing: None, ..self };
+        for partition in &mut rest.partitions {
+            partition.expiries = Tree::default();
+            partition.field_expiries = Tree::default();
+        }
         iter::from_fn(move || rest.take_first_items()).flatten()
     }
 
@@ -198,7 +196,10 @@ impl Map {
         for Record { name, value: packed } in self.records.range(0..RELEASED_RUN) {
             let key = key_of(name);
             let item = match packed {
-                [] => self.large.remove(&key).expect("an empty record has a large item"),
+                [] => {
+                    let large = &mut partition_mut(&mut self.partitions, &key).large;
+                    large.remove(&key).expect("an empty record has a large item")
+                }
                 packed => Item::unpack(packed),
             };
             items.push((key, item));
@@ -208,12 +209,9 @@ impl Map {
         if items.is_empty() { None } else { Some(items) }
     }
 
-    /// The keys that expire, in the order in which they do, from this rank on.
-    pub fn expiries(&self, from: usize) -> impl ExactSizeIterator<Item = (TimestampMs, Key)> {
-        self.expiries.range(from..usize::MAX).map(|record| {
-            let (expires, key) = split_expiry(record);
-            (expires, key_of(key))
-        })
+    /// The keys that expire, in the order in which they do.
+    pub fn expiries(&self) -> impl Iterator<Item = (TimestampMs, Key)> {
+        self.expiries_from(&[])
     }
 
     /// The same for the keys that expire after `time`.
@@ -221,64 +219,121 @@ impl Map {
         &self,
         time: TimestampMs,
     ) -> impl Iterator<Item = (TimestampMs, Key)> {
-        self.expiries(self.expiries.rank(&time.saturating_add(1).to_be_bytes()))
+        self.expiries_from(&time.saturating_add(1).to_be_bytes())
+    }
+
+    /// The same for the keys that follow `last` in that order.
+    pub(in crate::store) fn expiries_behind(
+        &self,
+        last: Option<&(TimestampMs, Key)>,
+    ) -> impl Iterator<Item = (TimestampMs, Key)> + use<'_> {
+        let behind = |(expires, key): &(_, Key)| [expiry_name(*expires, key), vec![0]].concat();
+        self.expiries_from(&last.map(behind).unwrap_or_default())
+    }
+
+    fn expiries_from(&self, name: &[u8]) -> impl Iterator<Item = (TimestampMs, Key)> + use<'_> {
+        let mut indexes = self.partitions.iter().map(|partition| &partition.expiries);
+        merge_expiries(&mut indexes, name).map(|(expires, key)| (expires, key_of(key)))
     }
 
     /// The hashes with fields that expire, in the order in which their first ones do.
     pub(crate) fn field_expiries(&self) -> impl Iterator<Item = (TimestampMs, Key)> {
-        self.field_expiries.iter().map(split_expiry).map(|(expires, key)| (expires, key_of(key)))
+        let mut indexes = self.partitions.iter().map(|partition| &partition.field_expiries);
+        merge_expiries(&mut indexes, &[]).map(|(expires, key)| (expires, key_of(key)))
     }
 
     /// Whether any key or field has expired by `now`.
     #[inline]
     pub(crate) fn has_expired(&self, now: TimestampMs) -> bool {
         let is_due = |index: &Tree| index.at(0).is_some_and(|first| split_expiry(first).0 <= now);
-        is_due(&self.expiries) || is_due(&self.field_expiries)
+        self.partitions.iter().any(|own| is_due(&own.expiries) || is_due(&own.field_expiries))
     }
 
-    /// Whether any key has a time to live.
-    pub(crate) fn has_expiring_keys(&self) -> bool {
-        !self.expiries.is_empty()
+    /// The number of keys that have a time to live.
+    pub(crate) fn expiring_keys(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.expiries.len()).sum()
+    }
+
+    /// One of those keys, by its rank in an arbitrary order.
+    pub(crate) fn expiring_key(&self, mut rank: usize) -> Option<Key> {
+        for Partition { expiries, .. } in &self.partitions {
+            match expiries.at(rank) {
+                Some(record) => return Some(key_of(split_expiry(record).1)),
+                None => rank -= expiries.len(),
+            }
+        }
+        None
     }
 
     /// The number of keys in a database that expire.
     pub(crate) fn expiring(&self, database: u8) -> u64 {
-        self.expiring[usize::from(database)]
-    }
-
-    /// The rank in [`Map::expiries`] after a key that expires at this time.
-    pub(in crate::store) fn expiry_rank_after(&self, (expires, key): &(TimestampMs, Key)) -> usize {
-        rank_after(&self.expiries, &expiry_name(*expires, key))
+        self.partition(Some(database)).map_or(0, |partition| partition.expiries.len() as u64)
     }
 
     /// The first time from `earliest` on at which a key expires.
     pub fn next_expiry(&self, earliest: TimestampMs) -> Option<TimestampMs> {
-        let rank = if earliest == 0 { 0 } else { self.expiries.rank(&earliest.to_be_bytes()) };
-        self.expiries.at(rank).map(|record| split_expiry(record).0)
+        let next = |Partition { expiries, .. }: &Partition| {
+            let rank = if earliest == 0 { 0 } else { expiries.rank(&earliest.to_be_bytes()) };
+            expiries.at(rank).map(|record| split_expiry(record).0)
+        };
+        self.partitions.iter().filter_map(next).min()
     }
 
     /// The keys that have expired by `now`, the oldest first.
     pub fn expired(&self, now: TimestampMs) -> impl Iterator<Item = Key> {
-        self.expiries(0).take_while(move |(expires, _)| *expires <= now).map(|(_, key)| key)
+        self.expiries().take_while(move |(expires, _)| *expires <= now).map(|(_, key)| key)
     }
 
-    /// The keys whose items differ from those in an earlier version, possibly with duplicates.
-    /// Takes time proportional to their number.
-    pub(in crate::store) fn changed_since(&self, old: &Self) -> Vec<Key> {
+    /// The number of keys in a database, including expired ones.
+    pub(crate) fn database_len(&self, database: u8) -> usize {
+        let spans = names::database_spans(database);
+        let records: usize = spans.iter().map(|span| self.ranks(span).len()).sum();
+        records - if database == 0 { self.staging_records().count() } else { 0 }
+    }
+
+    /// The memory of a database's large items and indexes, in bytes.
+    pub(crate) fn database_memory(&self, database: u8) -> usize {
+        self.partition(Some(database)).map_or(0, Partition::memory)
+    }
+
+    /// A version that no key of a database exceeds.
+    pub(crate) fn highest_version(&self, database: u8) -> Version {
+        self.partition(Some(database)).map_or(0, |partition| partition.highest_version)
+    }
+
+    /// The records that lie among those of database 0, but belong to no database.
+    fn staging_records(&self) -> impl Iterator<Item = Record<'_>> {
+        let records = self.records.range(self.ranks(&names::staging_keys()));
+        records.filter(|record| names::staging_token(&key_of(record.name)).is_some())
+    }
+
+    /// The wanted keys whose items differ from those in an earlier version, possibly with
+    /// duplicates. Takes time proportional to the number of all changes, but memory only for the
+    /// result.
+    pub(in crate::store) fn changed_since(
+        &self,
+        old: &Self,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Vec<Key> {
+        const CHANGES_AT_ONCE: usize = 4096;
+
         // Large items are stored in a second map, and can change while their records stay the same.
         // So both maps must be compared.
-        let large = old.large.diff(&self.large).map(|change| match change {
-            DiffItem::Add(key, _)
-            | DiffItem::Remove(key, _)
-            | DiffItem::Update { new: (key, _), .. } => key,
-        });
-        let mut keys: Vec<Key> = large.cloned().collect();
+        // The keys of a partition that only one of them has differ in their records.
+        let mut keys = Vec::new();
+        for (before, after) in iter::zip(&old.partitions, &self.partitions) {
+            let changed = before.large.diff(&after.large).map(|change| match change {
+                DiffItem::Add(key, _)
+                | DiffItem::Remove(key, _)
+                | DiffItem::Update { new: (key, _), .. } => key.clone(),
+            });
+            keys.extend(changed.filter(&is_wanted));
+        }
 
         let mut diff = Diff::new(&old.records, &self.records);
-        while let Some(changes) = diff.next_changes(usize::MAX) {
-            keys.extend(
-                changes.removed.iter().chain(&changes.written).map(|record| key_of(record.name)),
-            );
+        while let Some(changes) = diff.next_changes(CHANGES_AT_ONCE) {
+            let changed = changes.removed.iter().chain(&changes.written);
+            keys.extend(changed.map(|record| key_of(record.name)).filter(&is_wanted));
         }
         keys
     }
@@ -293,7 +348,7 @@ impl Map {
         let old = match replaced {
             Some(Some(small)) => Some(small),
             // The old record was empty, so its item is large.
-            Some(None) => self.remove_large(key),
+            Some(None) => partition_mut(&mut self.partitions, key).remove_large(key),
             None => None,
         };
         self.add(key, old, item, packed.is_none());
@@ -303,13 +358,11 @@ impl Map {
     /// Adds a new item to the totals and indexes, and stores it if it is large. The caller writes
     /// the key's record.
     fn add(&mut self, key: &Key, old: Option<ItemHeader>, item: Item, is_large: bool) {
-        self.account(key, old, Some(item.header()));
+        let partition = partition_mut(&mut self.partitions, key);
+        partition.account(key, old, Some(item.header()));
         mark_dirty(&mut self.indexing, key, Some(&item.value));
         if is_large {
-            self.large_hash.add(item_hash(key, &item));
-            self.large_memory += large_memory(key, &item);
-            reindex(&mut self.field_expiries, key, None, first_field_expiry(key, &item));
-            self.large.insert(key.clone(), item);
+            partition.insert_large(key, item);
         }
     }
 
@@ -329,19 +382,7 @@ impl Map {
             return Some(result);
         }
 
-        // Subtract a large item from the totals before the change, and add it again afterwards.
-        let item = self.large.get_mut(key)?;
-        self.large_hash.remove(item_hash(key, item));
-        self.large_memory = subtract(self.large_memory, large_memory(key, item));
-        self.bytes = subtract(self.bytes, item.value.data.len() as u64);
-        let old_expiry = first_field_expiry(key, item);
-
-        let result = edit(item);
-
-        reindex(&mut self.field_expiries, key, old_expiry, first_field_expiry(key, item));
-        self.large_hash.add(item_hash(key, item));
-        self.large_memory += large_memory(key, item);
-        self.bytes += item.value.data.len() as u64;
+        let (result, item) = partition_mut(&mut self.partitions, key).edit_large(key, edit)?;
         mark_dirty(&mut self.indexing, key, Some(&item.value));
 
         // An item that has become small moves into its record.
@@ -357,13 +398,14 @@ impl Map {
         let mut removed = None;
         self.records.take(key.as_bytes(), |old| removed = Some(small_header(old)));
 
+        let partition = partition_mut(&mut self.partitions, key);
         let old = match removed {
             Some(Some(small)) => Some(small),
             // The record was empty, so its item is large.
-            Some(None) => self.remove_large(key),
+            Some(None) => partition.remove_large(key),
             None => None,
         };
-        self.account(key, old, None);
+        partition.account(key, old, None);
         mark_dirty(&mut self.indexing, key, None);
     }
 
@@ -390,56 +432,53 @@ impl Map {
                 let expiry = |(key, small): &(&Key, Option<ItemHeader>)| {
                     Some(expiry_name(small.as_ref()?.expires.at()?, key))
                 };
-                self.expiries.prefetch(chunk.iter().filter_map(expiry));
+                let (first, _) = chunk[0];
+                let expiries = &partition_mut(&mut self.partitions, first).expiries;
+                expiries.prefetch(chunk.iter().filter_map(expiry));
 
                 for (key, small) in chunk {
-                    let old = small.or_else(|| self.remove_large(key));
-                    self.account(key, old, None);
+                    let partition = partition_mut(&mut self.partitions, key);
+                    let old = small.or_else(|| partition.remove_large(key));
+                    partition.account(key, old, None);
                     mark_dirty(&mut self.indexing, key, None);
                 }
             }
         }
     }
 
-    /// Removes a large item, but not its record.
-    fn remove_large(&mut self, key: &Key) -> Option<ItemHeader> {
-        let old = self.large.remove(key)?;
-        self.large_hash.remove(item_hash(key, &old));
-        self.large_memory = subtract(self.large_memory, large_memory(key, &old));
-        reindex(&mut self.field_expiries, key, first_field_expiry(key, &old), None);
-        Some(old.header())
-    }
-
-    /// Updates the size and the index of expiries.
-    fn account(&mut self, key: &Key, old: Option<ItemHeader>, new: Option<ItemHeader>) {
-        let bytes = |header: Option<ItemHeader>| {
-            header.map_or(0, |header| key.as_bytes().len() + header.bytes)
-        };
-        self.bytes = self.bytes + bytes(new) as u64 - bytes(old) as u64;
-
-        let old_expiry = old.and_then(|header| header.expires.at());
-        let new_expiry = new.and_then(|header| header.expires.at());
-        reindex(&mut self.expiries, key, old_expiry, new_expiry);
-
-        if old_expiry.is_some() != new_expiry.is_some()
-            && let Some(database) = names::database_of(key)
-        {
-            let count = &mut self.expiring[usize::from(database)];
-            if new_expiry.is_some() {
-                *count += 1;
-            } else {
-                *count -= 1;
+    /// Removes all keys of a database, in O(log n) and the time for the staging keys. What only
+    /// this map has is freed here, so the caller should keep a clone if that may be much.
+    pub(in crate::store) fn remove_database(&mut self, database: u8) {
+        let before = self.clone();
+        for span in names::database_spans(database) {
+            self.records.remove_range(self.ranks(&span));
+        }
+        if database == 0 {
+            for Record { name, value } in before.staging_records() {
+                self.records.insert(name, value);
             }
         }
+
+        if let Some(partition) = self.partitions.get_mut(Partition::number_of(Some(database))) {
+            *partition = Partition::default();
+        }
+        self.reset_indexes(database);
+        // From now on, the earlier clones alone hold the old generation, as they do the keys.
+        mem::take(&mut self.generation);
+    }
+
+    fn partition(&self, database: Option<u8>) -> Option<&Partition> {
+        self.partitions.get(Partition::number_of(database))
     }
 
     fn stored<'a>(&'a self, Record { name, value: packed }: Record<'a>) -> Stored<'a> {
-        let large = if packed.is_empty() { Some(&self.large[name]) } else { None };
+        let key = key_of(name);
+        let large = if packed.is_empty() { self.get_large(&key) } else { None };
         let header = match large {
             Some(item) => item.header(),
             None => ItemHeader::unpack(packed),
         };
-        Stored { key: key_of(name), header, packed, large }
+        Stored { key, header, packed, large }
     }
 }
 
@@ -493,14 +532,19 @@ impl FromIterator<(Key, Item)> for Map {
 /// Ignores memory usage, which depends on the history.
 impl PartialEq for Map {
     fn eq(&self, other: &Self) -> bool {
-        self.bytes == other.bytes
-            && self.large_hash == other.large_hash
-            && self.records == other.records
-            && self.large == other.large
-            && self.expiries == other.expiries
-            && self.field_expiries == other.field_expiries
-            && self.expiring == other.expiring
+        let is_used = |partition: &&Partition| partition.bytes > 0;
+        self.records == other.records
+            && self.partitions.iter().filter(is_used).eq(other.partitions.iter().filter(is_used))
     }
+}
+
+/// The partition of a key, which is created if necessary.
+fn partition_mut<'a>(partitions: &'a mut Vec<Partition>, key: &Key) -> &'a mut Partition {
+    let number = Partition::number_of(names::database_of(key));
+    if number >= partitions.len() {
+        partitions.resize_with(number + 1, Partition::default);
+    }
+    &mut partitions[number]
 }
 
 /// The header in a record, unless its item is large.
@@ -512,46 +556,12 @@ fn key_of(name: &[u8]) -> Key {
     Key::new(name).expect("the map has only valid keys")
 }
 
-fn large_memory(key: &Key, item: &Item) -> usize {
-    key.as_bytes().len() + item.value.memory() + LARGE_OVERHEAD_BYTES
-}
-
 /// The rank of the first record above `name`.
 fn rank_after(tree: &Tree, name: &[u8]) -> usize {
     match tree.search(name) {
         Ok(rank) => rank + 1,
         Err(rank) => rank,
     }
-}
-
-/// Moves a key in an index of expiries.
-fn reindex(index: &mut Tree, key: &Key, old: Option<TimestampMs>, new: Option<TimestampMs>) {
-    if old == new {
-        return;
-    }
-
-    if let Some(expires) = old {
-        index.remove(&expiry_name(expires, key));
-    }
-    if let Some(expires) = new {
-        index.insert(&expiry_name(expires, key), &[]);
-    }
-}
-
-/// When the first field of a hash expires. A staging key keeps all fields, because a restore checks
-/// their number.
-fn first_field_expiry(key: &Key, item: &Item) -> Option<TimestampMs> {
-    let expires = item.value.as_hash()?.next_expiry(None)?;
-    if names::staging_token(key).is_some() { None } else { Some(expires) }
-}
-
-fn expiry_name(expires: TimestampMs, key: &Key) -> Vec<u8> {
-    [&expires.to_be_bytes(), key.as_bytes()].concat()
-}
-
-fn split_expiry(record: Record<'_>) -> (TimestampMs, &[u8]) {
-    let (expires, key) = record.name.split_first_chunk().expect("a time has eight bytes");
-    (TimestampMs::from_be_bytes(*expires), key)
 }
 
 #[cfg(test)]
@@ -601,9 +611,42 @@ mod tests {
                 }
                 prop_assert!(map.items().eq(model.clone()));
                 prop_assert!(map == model.clone().into_iter().collect());
-                let changed: BTreeSet<Key> = map.changed_since(&before).into_iter().collect();
+                let changed: BTreeSet<Key> = map.changed_since(&before, |_| true).into_iter().collect();
                 prop_assert!(changed.into_iter().eq((map != before).then_some(key)));
             }
+        }
+
+        #[test]
+        fn removing_a_database_equals_removing_each_of_its_keys(
+            stored in vec((0..7_usize, "[a-d]{1,2}", 1000..1050_usize, prop::option::of(0..4_u64)), 0..80),
+            database in 0..3_u8,
+        ) {
+            let mut together = Map::default();
+            for (version, (kind, name, bytes, expires)) in (1..).zip(stored) {
+                let key = match kind {
+                    0..3 => names::key(u8::try_from(kind).unwrap(), name.as_bytes()).unwrap(),
+                    3 => names::key(0, &[b"\xff", name.as_bytes()].concat()).unwrap(),
+                    4 => names::script(&name),
+                    5 => names::staging(version, 0),
+                    _ => Key::new(format!("{}{name}", names::messages())).unwrap(),
+                };
+                let value = Value::bytes(vec![0; bytes]);
+                together.insert(&key, Item { value, ts: 1, version, expires: expires.into() });
+            }
+            prop_assert!(together.expiries().is_sorted());
+            prop_assert_eq!(together.expiries().count(), together.expiring_keys());
+
+            let mut singly = together.clone();
+            let own = together.items().filter(|(key, _)| names::database_of(key) == Some(database));
+            for (key, item) in own {
+                prop_assert!(item.version <= together.highest_version(database));
+                singly.remove(&key);
+            }
+            prop_assert_eq!(together.database_len(database), together.len() - singly.len());
+
+            together.remove_database(database);
+            prop_assert!(together == singly);
+            prop_assert_eq!(together.hash(), singly.hash());
         }
 
         #[test]
@@ -628,7 +671,7 @@ mod tests {
                 singly.remove(key);
             }
             prop_assert!(together == singly);
-            prop_assert_eq!(together.large_memory, singly.large_memory);
+            prop_assert_eq!(together.bytes(), singly.bytes());
         }
     }
 

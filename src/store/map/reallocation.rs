@@ -13,7 +13,9 @@ use super::{Map, key_of};
 #[derive(Debug, Default)]
 pub(crate) struct Reallocation {
     sweep: Sweep,
-    /// Where the large items continue; `None` until the trees are done.
+    /// The partition whose large items are next.
+    partition: usize,
+    /// Where they continue; `None` until the trees are done.
     next: Option<Bound<Key>>,
     /// The generation of the map before the last step.
     previous: Weak<()>,
@@ -32,26 +34,33 @@ impl Reallocation {
         self.previous = Arc::downgrade(&mem::take(&mut map.generation));
         self.sweep.allow(bytes);
 
-        let trees = [&mut map.records, &mut map.expiries, &mut map.field_expiries];
+        let mut trees = vec![&mut map.records];
+        for partition in &mut map.partitions {
+            trees.extend([&mut partition.expiries, &mut partition.field_expiries]);
+        }
         if self.next.is_none() && !self.sweep.reallocate(trees) {
             return false;
         }
 
         let next = self.next.get_or_insert(Unbounded);
-        // Copy-on-write: a node that is shared with this clone is copied when it changes.
-        let old = map.large.clone();
-        for (key, item) in old.range((next.clone(), Unbounded)) {
-            let mut item = item.clone();
-            let is_done = item.value.reallocate(&mut self.sweep);
-            // This replaces the key, too.
-            map.large.insert(key_of(key.as_bytes()), item);
+        while let Some(partition) = map.partitions.get_mut(self.partition) {
+            // Copy-on-write: a node that is shared with this clone is copied when it changes.
+            let old = partition.large.clone();
+            for (key, item) in old.range((next.clone(), Unbounded)) {
+                let mut item = item.clone();
+                let is_done = item.value.reallocate(&mut self.sweep);
+                // This replaces the key, too.
+                partition.large.insert(key_of(key.as_bytes()), item);
 
-            if is_done {
-                *next = Excluded(key.clone());
+                if is_done {
+                    *next = Excluded(key.clone());
+                }
+                if self.sweep.is_spent() {
+                    return false;
+                }
             }
-            if self.sweep.is_spent() {
-                return false;
-            }
+            self.partition += 1;
+            *next = Unbounded;
         }
         true
     }
@@ -67,7 +76,7 @@ mod tests {
 
     fn addresses(map: &Map) -> Vec<*const u8> {
         let mut addresses: Vec<_> = map.records.iter().map(|record| record.name.as_ptr()).collect();
-        for (key, item) in &map.large {
+        for (key, item) in map.partitions.iter().flat_map(|partition| &partition.large) {
             addresses.push(key.as_bytes().as_ptr());
             match item.value.as_collection() {
                 Some(Collection::List(list)) => addresses.extend(list.iter().map(<[u8]>::as_ptr)),

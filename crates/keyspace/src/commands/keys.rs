@@ -7,11 +7,12 @@ use crate::encoding::number;
 use crate::event::KeyEvent;
 use crate::key::Key;
 use crate::redis::args::Args;
+use crate::redis::cursor::{ScanBudget, ScanPosition};
 use crate::redis::error::{CommandError, Result};
 use crate::redis::glob::Steps;
 use crate::redis::names;
 use crate::redis::reply::Reply;
-use crate::redis::scan::{KeyPattern, ScanArgs, flushed_spans, save_cursor, use_cursor};
+use crate::redis::scan::{KeyPattern, ScanArgs, flushed_database, flushed_spans};
 use crate::span::Span;
 
 /// The longest string for which Redis reports the encoding `embstr`, in bytes.
@@ -190,10 +191,19 @@ fn keys(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    let ScanArgs { cursor, pattern, count, kind } = ScanArgs::parse(args)?;
+    let ScanArgs { cursor, pattern, mut count, kind } = ScanArgs::parse(args)?;
     let mut spans = pattern.spans();
-    if let Some(after) = use_cursor(cursor) {
-        let rest = spans.into_iter().map(|span| span.behind(&after, false));
+    let mut budget = None;
+    if let Some(position) = ScanPosition::of(cursor) {
+        let left = if let Some(left) = position.budget {
+            left
+        } else {
+            let keys: Result<usize> = spans.iter().map(|span| db.estimate(span)).sum();
+            ScanBudget::for_keys(keys?)
+        };
+        count = budget.insert(left).take_page(count);
+
+        let rest = spans.into_iter().map(|span| span.behind(&position.last, false));
         spans = rest.filter(|span| !span.is_empty()).collect();
     }
 
@@ -212,7 +222,8 @@ fn scan(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     }
 
     // The scan needs a cursor only if another key follows.
-    let cursor = keys.next().transpose()?.and(last).map_or(0, save_cursor);
+    let last = keys.next().transpose()?.and(last);
+    let cursor = last.map_or(0, |last| ScanPosition { last, budget }.save());
     Ok(scan_reply(cursor, found))
 }
 
@@ -238,7 +249,7 @@ fn randomkey(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 
 /// `FLUSHDB` and `FLUSHALL`: `[ASYNC | SYNC]`
 fn flush(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
-    flushed_spans(args)?.into_iter().try_for_each(|span| db.flush(span))?;
+    flushed_spans(flushed_database(args)?).into_iter().try_for_each(|span| db.flush(span))?;
     Ok(Reply::OK)
 }
 

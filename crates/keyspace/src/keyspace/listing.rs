@@ -43,6 +43,12 @@ impl Keyspace<'_> {
         Ok(count)
     }
 
+    /// About the number of keys in a span. Deleted and expired keys may count.
+    pub fn estimate(&self, span: &Span) -> Result<usize> {
+        self.base.check(Permission::List(span))?;
+        Ok(self.base.estimate(span) + self.written(span.clone()).count())
+    }
+
     /// The key with this rank in a span. Beyond a few keys, the rank is approximate.
     pub fn key_near(&self, span: Span, rank: usize) -> Result<Option<Key>> {
         const COUNTED_MAX: usize = 64;

@@ -78,6 +78,11 @@ pub trait Base {
         Ok(None)
     }
 
+    /// About the number of keys in a span, without listing them.
+    fn estimate(&self, span: &Span) -> usize {
+        self.keys(span.clone(), 0).count()
+    }
+
     /// A key with about this rank in a span, if it can be found without listing the others. It may
     /// have expired or been deleted.
     fn key_near(&self, _span: &Span, _rank: usize) -> Option<Key> {
@@ -182,6 +187,11 @@ impl WriteSet {
         let mut writes = Self::default();
         writes.items.reserve(keys);
         writes
+    }
+
+    /// A set of effects that change no single item.
+    pub fn of_flush(effects: Vec<Effect>) -> Self {
+        Self { bytes: effects.iter().map(Effect::bytes).sum(), effects, ..Self::default() }
     }
 
     /// The effects so far, in order.

@@ -255,6 +255,9 @@ impl Keyspace<'_> {
                 Err(CommandError::no_such_key())
             }
             EffectOp::Delete => self.delete(&effect.key, effect.event).map(drop),
+            EffectOp::Flush { .. } | EffectOp::Catalog(_) => {
+                Err(CommandError::error("no command has this effect"))
+            }
             op => self.record(&effect.key, op.clone(), effect.event).map(drop),
         }
     }

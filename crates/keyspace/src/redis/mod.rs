@@ -2,6 +2,7 @@
 
 pub mod args;
 pub mod budget;
+pub mod cursor;
 pub mod encoded;
 pub mod error;
 pub mod glob;

@@ -37,6 +37,8 @@ const STAGING: &str = "\u{10FF12}";
 const STAGING_DIGITS: usize = 48;
 /// What follows the token in the staging key of a kept pop.
 const KEPT: &str = "kept";
+/// What precedes the number in a [`database_lock`].
+const DATABASE_LOCK: &str = "\u{10FF11}lock:database:";
 
 /// The database that an argument names.
 pub fn database(word: &[u8]) -> Result<u8, CommandError> {
@@ -107,6 +109,39 @@ pub fn migration() -> Key {
     internal("migration:")
 }
 
+/// The key whose lock stands for all keys of a database. It never has a value.
+///
+/// # Panics
+/// Never: it is short.
+pub fn database_lock(database: u8) -> Key {
+    Key::new(format!("{DATABASE_LOCK}{database}")).expect("a short text is a key")
+}
+
+/// The database of a [`database_lock`]; `None` for any other key.
+#[inline]
+pub fn locked_database(key: &Key) -> Option<u8> {
+    let database = key.as_str().strip_prefix(DATABASE_LOCK)?.parse().ok()?;
+    (database < DATABASES).then_some(database)
+}
+
+/// Whether a key is in a span, or is the lock of a database that may have keys in it.
+pub fn concerns(key: &Key, span: &Span) -> bool {
+    match locked_database(key) {
+        Some(database) => has_keys_in(database, span),
+        None => span.holds(key),
+    }
+}
+
+/// Whether a database may have keys in a span.
+pub fn has_keys_in(database: u8, span: &Span) -> bool {
+    spans(database, b"").iter().any(|own| own.overlaps(span))
+}
+
+/// The key whose lock stands for the catalog of search indexes. It never has a value.
+pub fn catalog_lock() -> Key {
+    internal("lock:catalog")
+}
+
 /// A key that belongs to no database.
 ///
 /// # Panics
@@ -173,6 +208,16 @@ pub fn internal_keys() -> Span {
     Span::of_prefix(internal("").as_bytes())
 }
 
+/// Spans with all keys whose [`database_of`] is this one. They may also contain staging keys.
+pub fn database_spans(database: u8) -> Vec<Span> {
+    let mut all = spans(database, b"");
+    if database == 0 {
+        // No Redis client can name these keys.
+        all.insert(1, Span::of_prefix(messages().as_bytes()));
+    }
+    all
+}
+
 /// The keys of all databases.
 pub fn all_databases() -> Vec<Span> {
     all_except("\u{10FF11}")
@@ -214,6 +259,13 @@ pub fn name(key: &Key) -> (u8, Bytes) {
 
 /// A key for people, such as `[db 1] a\xff`.
 pub fn show(key: &Key) -> String {
+    if let Some(database) = locked_database(key) {
+        return format!("all keys of database {database}");
+    }
+    if *key == catalog_lock() {
+        return "the search indexes".into();
+    }
+
     let (database, name) = split(key);
     let mut text = if database > 0 { format!("[db {database}] ") } else { String::new() };
     for chunk in name.utf8_chunks() {

@@ -1,14 +1,9 @@
-//! The arguments and cursors of the commands that list or flush keys. Transactions and scripts
-//! execute these commands on a [`Keyspace`](crate::Keyspace). Otherwise the server pages through
-//! the groups.
+//! The arguments of the commands that list or flush keys. Transactions and scripts execute these
+//! commands on a [`Keyspace`](crate::Keyspace). Otherwise the server asks the groups.
 
-use std::num::NonZeroUsize;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use lru::LruCache;
-use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::key::Key;
 use crate::redis::args::Args;
@@ -16,58 +11,6 @@ use crate::redis::error::{CommandError, Result};
 use crate::redis::glob::{Pattern, Steps};
 use crate::redis::names;
 use crate::span::Span;
-
-/// The most cursors in each cache.
-const CURSORS_MAX: NonZeroUsize = NonZeroUsize::new(8 * 1024).expect("not zero");
-/// Every client can hold such a number, also as a double.
-const CURSOR_MASK: u64 = (1 << 53) - 1;
-
-/// The last keys of unfinished scans, because clients accept only a number as a cursor. A cursor
-/// that was used is kept apart, for retries, so that a fast scan doesn't displace a slow one.
-static UNUSED: Cursors = cursors();
-static USED: Cursors = cursors();
-/// The cursors that a leader keeps for other nodes. Most are never asked for.
-static SHARED: Cursors = cursors();
-
-type Cursors = LazyLock<Mutex<LruCache<u64, Key>>>;
-
-const fn cursors() -> Cursors {
-    LazyLock::new(|| Mutex::new(LruCache::new(CURSORS_MAX)))
-}
-
-/// Returns the cursor for the keys after `last`, and remembers it in this process. It is the same
-/// in every process.
-pub fn save_cursor(last: Key) -> u64 {
-    let cursor = cursor_after(last.as_bytes());
-    UNUSED.lock().put(cursor, last);
-    cursor
-}
-
-/// Remembers that a step of another node's scan over `span` has ended at `last`.
-pub fn share_cursor(span: &Span, last: Key) {
-    let mut shared = SHARED.lock();
-    // The span of a further step begins right after the key of its cursor.
-    if let Some(previous) = span.from.strip_suffix(&[0]).map(cursor_after)
-        && let Some(key) = shared.pop(&previous)
-    {
-        USED.lock().put(previous, key);
-    }
-    shared.put(cursor_after(last.as_bytes()), last);
-}
-
-fn cursor_after(last: &[u8]) -> u64 {
-    (xxh3_64(last) & CURSOR_MASK).max(1)
-}
-
-/// The last key before a cursor, if this process remembers it.
-pub fn use_cursor(cursor: u64) -> Option<Key> {
-    let unused = UNUSED.lock().pop(&cursor);
-    let unused = SHARED.lock().pop(&cursor).or(unused);
-    let mut used = USED.lock();
-    let last = unused.or_else(|| used.pop(&cursor))?;
-    used.put(cursor, last.clone());
-    Some(last)
-}
 
 /// The keys of a database whose names match a pattern.
 #[derive(Clone, Debug)]
@@ -162,13 +105,17 @@ pub(crate) fn parse_option<'a>(
     Ok(())
 }
 
-/// Parses `FLUSHDB [ASYNC | SYNC]` or the same with `FLUSHALL`, and returns the spans to delete.
-pub fn flushed_spans(args: &mut Args<'_>) -> Result<Vec<Span>> {
+/// Parses `FLUSHDB [ASYNC | SYNC]`, and returns its database. For `FLUSHALL`, returns `None`.
+pub fn flushed_database(args: &mut Args<'_>) -> Result<Option<u8>> {
     _ = args.option("async") || args.option("sync");
     args.end()?;
-    Ok(if args.name() == "flushall" {
-        names::all_databases()
-    } else {
-        names::spans(args.database, b"")
-    })
+    Ok(if args.name() == "flushall" { None } else { Some(args.database) })
+}
+
+/// The keys of one database, or of all.
+pub fn flushed_spans(database: Option<u8>) -> Vec<Span> {
+    match database {
+        Some(database) => names::spans(database, b""),
+        None => names::all_databases(),
+    }
 }

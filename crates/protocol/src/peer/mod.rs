@@ -29,7 +29,7 @@ use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::ids::{ClusterId, GroupId, Index, LogId, NodeId, RequestId, StateHash, Vote};
 use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::eviction::MemoryReport;
-use sagedb_types::kv::scan::{GroupScan, Scan};
+use sagedb_types::kv::scan::{DatedScan, GroupScan, Scan};
 use sagedb_types::kv::write_id::SessionWriteId;
 use sagedb_types::ring::topology::{Claim, Epoch, Member};
 use serde::{Deserialize, Serialize};
@@ -290,6 +290,15 @@ pub enum Request {
     },
     /// Tells a replica that the ring of these groups has replaced its own. Since version 6.
     Replaced(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<GroupId>),
+    /// As [`Request::Scan`], for one of several groups. Since version 7.
+    DatedScan {
+        /// The scan.
+        scan: Scan,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
+        /// The id that the client gave the request.
+        id: Option<RequestId>,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -390,6 +399,8 @@ pub enum Response {
     Shards(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<String>),
     /// To `Inquire`.
     Findings(Result<Box<Findings>, Error>),
+    /// To `DatedScan`.
+    DatedScan(Result<DatedScan, Error>),
 }
 
 /// The result of [`Request::Advice`].

@@ -43,6 +43,9 @@ pub const OLDEST: u8 = 6;
 /// The newest version that this program supports.
 pub const NEWEST: u8 = 7;
 
+/// From this level on, flushes are transactions, and groups list keys in the ways of version 7.
+pub const ATOMIC_FLUSHES: u8 = 7;
+
 /// The versions that this program supports.
 pub fn versions() -> Versions {
     let newest = if planted::bug(Bug::NextVersion) { NEWEST + 1 } else { NEWEST };

@@ -137,6 +137,9 @@ pub struct ReplicaStatus {
     /// If its shard replaces a lost one and still waits for the keys, the name of the lost shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<String>,
+    /// If a flush has locked databases here for too long, the shard whose decision it waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flush_awaits: Option<String>,
     /// The number of voters that must have a write on disk before it is acknowledged.
     pub quorum: u32,
     /// The age of the oldest write that the leader has logged but not applied, in milliseconds.

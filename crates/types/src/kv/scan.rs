@@ -7,6 +7,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::TimestampMs;
@@ -22,6 +23,9 @@ use crate::ring::hash::sha256;
 use crate::value::Value;
 use keyspace::collections::PageBounds;
 use keyspace::encoding::bounded::bounded;
+use keyspace::limits::ELEMENTS_MAX;
+use keyspace::redis::cursor::{ScanBudget, ScanPosition};
+use keyspace::redis::reply::Reply;
 
 pub use keyspace::span::Span;
 
@@ -40,7 +44,7 @@ pub struct Scan {
 }
 
 /// The result that a scan asks for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Want {
     /// The number of keys.
     Count,
@@ -56,15 +60,36 @@ pub enum Want {
         keys_only: bool,
     },
     /// A step of `SCAN`: a page of about this many keys, without values. It ends at the last key of
-    /// some group's part, which that group [saves](keyspace::redis::scan::share_cursor) as a
+    /// some group's part, which that group [saves](ScanPosition::share) as a
     /// cursor.
     Step(u32),
-    /// The key of such a cursor, as a [`Found::Sample`].
+    /// What such a cursor stands for: a [`Found::Position`], or else its key as a
+    /// [`Found::Sample`].
     Cursor(u64),
     /// A random key.
     Random,
     /// The statistics of each group. The span must have all keys.
     Statistics,
+    /// As [`Want::Step`], for a scan with a budget. Since version 7.
+    BudgetedStep {
+        /// About how many keys to return.
+        keys: u32,
+        /// The cursor that the scan has used last.
+        previous: u64,
+        /// The budget of the next cursor.
+        budget: ScanBudget,
+    },
+    /// The number of keys in all spans of a database. Since version 7.
+    DatabaseSize(u8),
+    /// The names in a database that match a pattern. Since version 7.
+    Names {
+        /// The database.
+        database: u8,
+        /// The pattern of `KEYS`.
+        pattern: Bytes,
+        /// The most memory of the names as replies, in bytes.
+        bytes: usize,
+    },
 }
 
 /// One key of a page.
@@ -119,6 +144,21 @@ pub enum Found {
     Sample(Option<Key>, u64),
     /// The statistics of groups.
     Statistics(#[serde(deserialize_with = "bounded::<_, _, GROUPS_MAX>")] Vec<GroupStatistics>),
+    /// The position of a cursor. Since version 7.
+    Position(ScanPosition),
+    /// Names, or `None` if they take too much memory. Since version 7.
+    Names(Option<Names>),
+}
+
+/// The names of keys, as Redis clients know them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Names(#[serde(deserialize_with = "bounded::<_, _, ELEMENTS_MAX>")] pub Vec<Bytes>);
+
+impl Names {
+    /// The memory of a name as a reply, in bytes.
+    pub fn bytes_of(name: &[u8]) -> usize {
+        size_of::<Reply>() + name.len()
+    }
 }
 
 impl Found {
@@ -156,6 +196,16 @@ pub struct GroupScan {
     pub lag_ms: Option<u64>,
     /// The result.
     pub found: Found,
+}
+
+/// A group's reply, for a coordinator that must not combine it with replies from the other side of
+/// a flush.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DatedScan {
+    /// The reply.
+    pub part: GroupScan,
+    /// No later entry of its state has flushed a database of the scan.
+    pub last_flush: Index,
 }
 
 /// The result of a scan over all groups.

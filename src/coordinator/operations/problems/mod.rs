@@ -63,6 +63,7 @@ pub(crate) fn problems(groups: &[GroupBody], unused: &[(String, String)]) -> Vec
         add("redundancy", name, lost);
         add("leadership", name, leadership(group));
         add("restoring", name, restoring(group));
+        add("flush", name, waiting_flush(group));
 
         // Without a quorum, replication stops although the disks and links are healthy.
         if !has_lost_quorum(group) {
@@ -285,6 +286,17 @@ fn restoring(group: &GroupBody) -> Option<Finding> {
         Severity::Critical,
         format!("The keys of the lost shard {lost} are unavailable until they are restored."),
         format!("If `sage ring replace {lost}` is not running any more, run it again."),
+    ))
+}
+
+/// A flush that has locked databases, and whose deciding shard doesn't answer.
+fn waiting_flush(group: &GroupBody) -> Option<Finding> {
+    let leader = group.replicas.iter().find(|replica| replica.role == Role::Leader)?;
+    let deciding = leader.flush_awaits.as_ref()?;
+    Some((
+        Severity::Critical,
+        format!("A flush waits for shard {deciding}. The keys that it deletes are unavailable."),
+        format!("Start that shard again. If its data is lost, run `sage ring replace {deciding}`."),
     ))
 }
 

@@ -1,13 +1,14 @@
 //! Executes a command such as `SUNIONSTORE` or `RENAME` in the coordinator, on copies of its keys.
 //!
 //! Keys that were not fetched yet count as absent, and are recorded as misses. The caller fetches
-//! them under locks, and executes the command again.
+//! them under locks, and executes the command again. The same holds for listings and counts.
 //!
 //! The command executes in the time of the deciding group. If another group's time differs, the
 //! times of its items are shifted on their way in, and those of its effects on their way out.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::time::Instant;
 
 use keyspace::command::Run;
@@ -17,6 +18,7 @@ use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
 use keyspace::{Base, Context, Effect, Keyspace, Permission, WriteSet};
 use sagedb_base::limits::VALUE_BYTES_MAX;
+use sagedb_protocol::cross_shard::Survey;
 use sagedb_protocol::redis::{Invocation, RedisClient};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::{Item, Version};
@@ -35,10 +37,20 @@ const KEYS_MAX: usize = 256 * 1024;
 pub(super) struct Gathered {
     pub(super) items: BTreeMap<Key, Option<Item>>,
     pub(super) listing: Listing,
+    /// The results of [`Survey::Count`] and [`Survey::Sample`].
+    pub(super) counts: Vec<Counted>,
     /// How the deciding group converts dates.
     pub(super) dates: DateConversion,
     /// For each fetched key whose group has another time, the shift to that time.
     pub(super) shifts: BTreeMap<Key, TimeShift>,
+}
+
+/// What all groups together have replied to a survey.
+pub(super) struct Counted {
+    pub(super) span: Span,
+    pub(super) want: Survey,
+    pub(super) sample: Option<Key>,
+    pub(super) keys: u64,
 }
 
 /// A key as its group has returned it.
@@ -55,7 +67,11 @@ pub(super) struct Fetched {
 pub(super) enum Try {
     Done(Reply, Vec<Effect>),
     NeedsKeys(BTreeSet<Key>),
-    NeedsSpan(Span),
+    /// The first keys of this span.
+    NeedsList(Span),
+    /// Whether the stale keys of this listed span exist.
+    NeedsRefresh(Span),
+    NeedsCount(Span, Survey),
 }
 
 /// The fetched keys as a keyspace, which records the keys that a command misses.
@@ -63,6 +79,24 @@ struct Copies<'a> {
     gathered: &'a Gathered,
     client: &'a RedisClient,
     missing: RefCell<BTreeSet<Key>>,
+    /// The first listing or count that it has missed. What the command does afterwards is void.
+    unlisted: OnceCell<Try>,
+}
+
+impl Copies<'_> {
+    fn counted(&self, span: &Span, want: Survey) -> Option<&Counted> {
+        let found = self.gathered.counts.iter().find(|own| own.want == want && own.span == *span);
+        if found.is_none() {
+            self.unlisted.get_or_init(|| Try::NeedsCount(span.clone(), want));
+        }
+        found
+    }
+
+    /// The number of keys that a survey has found; 0 if it is missing.
+    fn number(&self, span: &Span, want: Survey) -> usize {
+        let keys = self.counted(span, want).map_or(0, |counted| counted.keys);
+        usize::try_from(keys).unwrap_or(usize::MAX)
+    }
 }
 
 impl Gathered {
@@ -98,7 +132,12 @@ impl Gathered {
         seed: u64,
         deadline: Option<Instant>,
     ) -> Result<Try, Abort> {
-        let copies = Copies { gathered: self, client, missing: RefCell::default() };
+        let copies = Copies {
+            gathered: self,
+            client,
+            missing: RefCell::default(),
+            unlisted: OnceCell::new(),
+        };
 
         // Each item and field was alive by the clock of its own group. So the command runs before
         // the earliest expiry, even if `now_us` is later.
@@ -123,9 +162,11 @@ impl Gathered {
             }
         }
 
-        // The reply counts only if the command has missed no key.
+        // The reply counts only if the command has missed nothing.
+        if let Some(need) = copies.unlisted.into_inner() {
+            return Ok(need);
+        }
         match (reply, copies.missing.into_inner()) {
-            (Err(Abort::ForeignSpan(span)), _) => Ok(Try::NeedsSpan(*span)),
             (Err(abort), _) => Err(abort),
             (Ok(reply), missing) if missing.is_empty() => Ok(Try::Done(reply, effects)),
             (Ok(_), missing) => Ok(Try::NeedsKeys(missing)),
@@ -167,7 +208,7 @@ pub(super) fn without_keys(call: &Invocation) -> Reply {
 
     match gathered.execute(&client, call, 0, 0, None) {
         Ok(Try::Done(reply, _)) => reply,
-        Ok(Try::NeedsKeys(_) | Try::NeedsSpan(_)) => Reply::Nil,
+        Ok(_) => Reply::Nil,
         Err(abort) => Reply::Error(abort.to_string()),
     }
 }
@@ -176,7 +217,6 @@ impl Base for Copies<'_> {
     fn check(&self, permission: Permission<'_>) -> Result<(), CommandError> {
         check_rights(self.client.user.as_deref(), permission)?;
 
-        let listing = &self.gathered.listing;
         match permission {
             Permission::Read(key) | Permission::Write(key)
                 if !self.gathered.items.contains_key(key) =>
@@ -190,11 +230,6 @@ impl Base for Copies<'_> {
                 }
                 Ok(())
             }
-            Permission::List(span)
-                if !listing.covers(span) || listing.stale_in(span.clone()).next().is_some() =>
-            {
-                Err(Abort::ForeignSpan(Box::new(span.clone())).into())
-            }
             _ => Ok(()),
         }
     }
@@ -204,7 +239,37 @@ impl Base for Copies<'_> {
     }
 
     fn keys(&self, span: Span, _: TimestampMs) -> Box<dyn Iterator<Item = (Key, bool)> + '_> {
-        Box::new(self.gathered.listing.keys_in(span).map(|key| (key.clone(), false)))
+        let listing = &self.gathered.listing;
+        let (listed, mut rest) = listing.split(&span);
+        if listing.stale_in(listed.clone()).next().is_some() {
+            self.unlisted.get_or_init(|| Try::NeedsRefresh(listed));
+            return Box::new(iter::empty());
+        }
+
+        // The rest is needed only if the command reads beyond the listed keys.
+        let end = iter::from_fn(move || {
+            let rest = rest.take()?;
+            self.unlisted.get_or_init(|| Try::NeedsList(rest));
+            None
+        });
+        Box::new(listing.keys_in(listed).map(|key| (key.clone(), false)).chain(end))
+    }
+
+    fn count(
+        &self,
+        span: &Span,
+        _: TimestampMs,
+        _: &Budget,
+    ) -> Result<Option<usize>, CommandError> {
+        Ok(Some(self.number(span, Survey::Count)))
+    }
+
+    fn estimate(&self, span: &Span) -> usize {
+        self.number(span, Survey::Sample)
+    }
+
+    fn key_near(&self, span: &Span, _: usize) -> Option<Key> {
+        self.counted(span, Survey::Sample)?.sample.clone()
     }
 
     // The groups assign the versions.

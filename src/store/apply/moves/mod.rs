@@ -333,9 +333,9 @@ fn hand_over(
     Ok(())
 }
 
-/// Whether cross-shard transactions block the handover of these ranges: they hold locks in them, or
-/// any is open and the group would be left without ranges. So a group that has left the ring is
-/// never a participant of an open transaction.
+/// Whether cross-shard transactions block the handover of these ranges: they hold locks in them, as
+/// every flush does, or any is open and the group would be left without ranges. So a group that has
+/// left the ring is never a participant of an open transaction.
 pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
     let txns = &state.open_txns;
     if planted::bug(Bug::MoveLocked) || txns.is_empty() {
@@ -343,7 +343,7 @@ pub(crate) fn is_locked(state: &State, ranges: &[HashRange]) -> bool {
     }
 
     let keeps_nothing = difference(owned(state), ranges).is_empty();
-    keeps_nothing || txns.locked().any(|key| contains(ranges, state.token(key)))
+    keeps_nothing || txns.has_flush() || txns.locked().any(|key| contains(ranges, state.token(key)))
 }
 
 /// Evicts the oldest record if there are as many as a ring can have groups.
@@ -386,7 +386,9 @@ pub(super) fn delete_some(state: &mut State) {
 
     for key in &deletions {
         invariant!(!contains(owned(state), state.token(key)), "a move deletes the owned key {key}");
-        invariant!(!state.open_txns.locks(key), "a move deletes the locked key {key}");
+        // The lock of a flush also covers the keys that have moved away.
+        let is_locked = state.open_txns.locks(key) && !state.open_txns.has_flush();
+        invariant!(!is_locked, "a move deletes the locked key {key}");
         state.map.remove(key);
     }
     store_moves(state, moves);

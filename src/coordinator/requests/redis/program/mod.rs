@@ -13,16 +13,15 @@
 //!
 //! A script runs in the coordinator, and each command that it calls is executed in the same way.
 
+mod copies;
+
 use std::collections::BTreeSet;
-use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keyspace::Effect;
 use keyspace::command::{Access, Run};
 use keyspace::redis::error::{Abort, CommandError};
-use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{
     CROSS_SHARD_TIME_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX,
@@ -35,16 +34,14 @@ use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
-use sagedb_types::kv::scan::Span;
 use tokio::task::yield_now;
 
-use crate::coordinator::requests::redis::gather::{self, Fetched, Gathered, Try, has_hidden_keys};
+use crate::coordinator::requests::redis::gather::{self, has_hidden_keys};
 use crate::coordinator::requests::redis::listing::Listing;
 use crate::coordinator::requests::redis::memory::TxnMemory;
 use crate::coordinator::requests::redis::pushes::{Pushes, UnitIndex};
 use crate::coordinator::requests::redis::split::{self, ReplyMerge, Split};
 use crate::coordinator::requests::transaction::{GroupStep, TxnAttempt, TxnStop};
-use crate::store::threads::on_thread;
 
 /// A longer step is assumed to be waiting for a lock, a leader or the network.
 const STEP_TIME_MAX: Duration = Duration::from_millis(100);
@@ -508,120 +505,6 @@ impl<'a> Program<'a> {
         .await?;
         self.allows_oom = allows_oom;
         Ok(Reply::Integer(1))
-    }
-
-    /// Executes a command on copies of its keys, and sends its effects to their groups.
-    async fn execute_on_copies(&mut self, call: &Invocation) -> Result<Reply, TxnStop> {
-        let mut gathered = Gathered { dates: self.transaction.dates(), ..Gathered::default() };
-        let mut fetched = Vec::new();
-        let seed = host::seed();
-        self.listing.begin(call);
-
-        // Each execution may reveal more keys. All use the same seed, to make the same choices.
-        loop {
-            let client = Arc::clone(self.client);
-            let call_copy = call.clone();
-            let now_us = self.transaction.now_us;
-            let limit = self.time_limit;
-            let new = take(&mut fetched);
-            gathered.listing = take(&mut self.listing);
-            let executed = on_thread(move || {
-                for item in new {
-                    gathered.add(item);
-                }
-                (gathered.execute(&client, &call_copy, now_us, seed, limit), gathered)
-            });
-            let (result, returned) = executed.await.map_err(|_| TxnStop::unexpected())?;
-            gathered = returned;
-            self.listing = take(&mut gathered.listing);
-
-            match result.map_err(TxnStop::Aborted)? {
-                Try::NeedsKeys(keys) => fetched = self.fetch(keys, &gathered).await?,
-                Try::NeedsSpan(span) if self.listing.covers(&span) => self.refresh(span).await?,
-                Try::NeedsSpan(span) => self.list(span).await?,
-                Try::Done(reply, effects) => {
-                    self.pushes.record_keys(self.unit, call, gathered.items.keys());
-
-                    // A participant assumes that the command uses no fields of a fetched hash. So
-                    // read the stamps of the hashes that the command did read.
-                    let stamps = gathered.read_hashes(call).map(Unit::Stamp).collect();
-                    self.scatter(stamps).await?;
-
-                    for effect in &effects {
-                        self.listing.invalidate(&effect.key);
-                    }
-                    let grows = call.grows();
-                    let effects =
-                        self.by_group(effects, |effect: &Effect| vec![effect.key.clone()]);
-                    self.step(effects, RedisWork::Record, self.allows_oom || !grows).await?;
-                    return Ok(reply);
-                }
-            }
-        }
-    }
-
-    /// Locks keys, and returns the items that `gathered` lacks.
-    async fn fetch(
-        &mut self,
-        keys: BTreeSet<Key>,
-        gathered: &Gathered,
-    ) -> Result<Vec<Fetched>, TxnStop> {
-        let groups = self.by_group(keys, |key: &Key| vec![key.clone()]);
-        let allows_oom = true;
-        let mut results = self.step(groups.clone(), RedisWork::Fetch, allows_oom).await?;
-
-        let mut fetched = Vec::new();
-        for (group, (_, keys)) in groups {
-            let deciding = self.transaction.id.decides;
-            let shift_in = self.transaction.shift(group, deciding);
-            let shift_out = self.transaction.shift(deciding, group);
-            match results.remove(&group) {
-                Some(WorkResult::Items(items)) if items.len() == keys.len() => {
-                    let own = keys.into_iter().zip(items);
-                    fetched.extend(own.map(|(key, item)| Fetched {
-                        key,
-                        item,
-                        shift_in,
-                        shift_out,
-                    }));
-                }
-                _ => return Err(TxnStop::unexpected()),
-            }
-        }
-
-        let items = gathered.items.values().chain(fetched.iter().map(|new| &new.item));
-        self.hold(items.flatten().map(|item| item.value.data.len()).sum())?;
-        Ok(fetched)
-    }
-
-    /// Adds the keys of a span to the listing.
-    async fn list(&mut self, span: Span) -> Result<(), TxnStop> {
-        let groups = self.transaction.ring.groups_of(&span).iter();
-        let groups = groups.map(|group| (group.id, (BTreeSet::new(), Vec::<()>::new()))).collect();
-        let allows_oom = true;
-        let results = self.step(groups, |_| RedisWork::List(span.clone()), allows_oom).await?;
-
-        let keys = results.into_values().flat_map(|result| match result {
-            WorkResult::Keys(keys) => keys,
-            _ => Vec::new(),
-        });
-        self.listing.add(span, keys);
-        self.memory.hold(self.listing.bytes)
-    }
-
-    /// Finds out which of the stale keys in a listed span exist.
-    async fn refresh(&mut self, span: Span) -> Result<(), TxnStop> {
-        let stale: Vec<Key> = self.listing.stale_in(span).cloned().collect();
-        let probes = stale.iter().map(|key| {
-            let (database, name) = names::name(key);
-            Invocation::new(database, vec![Bytes::from("exists"), name].into())
-        });
-        let replies = self.scatter_or_abort(probes.collect()).await?;
-
-        for (key, reply) in stale.into_iter().zip(replies) {
-            self.listing.update(key, reply == Reply::Integer(1));
-        }
-        self.memory.hold(self.listing.bytes)
     }
 
     /// Executes the writes that one command was split into. If one fails, the others can't be
