@@ -26,7 +26,7 @@ const COMMON: &str = "test --fail-fast --duration 20s --groups 1";
 const LISTS_BROKEN: &str = "list-broken lost-write not-serializable";
 
 /// Each bug, the options that expose it, and the anomalies that prove it.
-const BUGS: [(&str, &str, &str); 24] = [
+const BUGS: [(&str, &str, &str); 25] = [
     ("ack-before-sync", "--workload ledger --nemesis kill --target all", "lost-write stale-read"),
     ("apply-twice", "--nemesis kill", "applied-twice replicas-differ"),
     // If all three replicas differed, none could tell which is right.
@@ -61,6 +61,7 @@ const BUGS: [(&str, &str, &str); 24] = [
         "lost-write stale-read not-linearizable replicas-differ",
     ),
     ("stale-index", "--workload search --nemesis none", "stale-read not-linearizable"),
+    ("stepwise-flush", "--workload flush --nemesis none", "not-linearizable foreign-value"),
     ("torn-txn", "--workload bank --nemesis none", "bank-broken"),
     // Each method of Redis clients finds a bug of its own, in both workloads.
     ("torn-txn", "--workload bank --redis multi --nemesis none", "bank-broken version-reused"),

@@ -34,10 +34,15 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
     let owners = Owners::new(&run.events);
     let faults = prolonged_by_dns(&run.faults);
     let spare = usize::from((run.setup.replicas - 1) / 2);
-    // A transaction needs all groups, and locks keys that others want. A search needs all, too.
+    // A transaction or a flush needs all groups, and locks keys that others want. A search needs
+    // all, too.
     let needs_all_groups = matches!(
         run.setup.workload,
-        Workload::Bank | Workload::ListAppend | Workload::Queue | Workload::Search
+        Workload::Bank
+            | Workload::ListAppend
+            | Workload::Queue
+            | Workload::Search
+            | Workload::Flush
     );
     let all: Vec<String> = (0..run.setup.groups).map(|at| group_name(at.into())).collect();
 

@@ -71,7 +71,8 @@ impl Actor {
             recorder: Arc::clone(recorder),
         };
 
-        if !actor.methods.is_empty() || setup.workload == Workload::Search {
+        if !actor.methods.is_empty() || matches!(setup.workload, Workload::Search | Workload::Flush)
+        {
             actor.speak_redis(servers)?;
         }
         Ok(actor)

@@ -35,7 +35,7 @@ use crate::workload::ledger::Ledger;
 use crate::workload::lists::Lists;
 use crate::workload::queue::Queue;
 use crate::workload::redis::search::{self, KeyType, Search};
-use crate::workload::redis::{CreditBanks, RedisLists};
+use crate::workload::redis::{CreditBanks, RedisLists, flush};
 use crate::workload::register::Register;
 use crate::workload::watched::Watched;
 
@@ -61,6 +61,7 @@ enum Script {
     Resend,
     HotKeys,
     Search(Search),
+    Flush,
 }
 
 impl Script {
@@ -79,6 +80,7 @@ impl Script {
             Workload::Resend => Self::Resend,
             Workload::HotKeys => Self::HotKeys,
             Workload::Search => Self::Search(Search::default()),
+            Workload::Flush => Self::Flush,
         }
     }
 
@@ -96,6 +98,7 @@ impl Script {
             Self::Resend => resend::step(actor).await,
             Self::HotKeys => hot_keys::step(actor).await,
             Self::Search(script) => script.step(actor).await,
+            Self::Flush => flush::step(actor).await,
         }
     }
 }
@@ -104,6 +107,8 @@ impl Script {
 pub(crate) async fn final_read(actor: &mut Actor, key: &Arc<str>) -> Event {
     if let Some(key_type) = KeyType::of(key) {
         search::read(actor, Action::FinalRead, key_type.prefix(), key).await
+    } else if **key == *flush::REGISTER {
+        flush::read(actor, Action::FinalRead).await
     } else if actor.methods.is_empty() {
         actor.read(Action::FinalRead, key).await
     } else {

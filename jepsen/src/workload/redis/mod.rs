@@ -5,9 +5,10 @@
 //! version of a list is its length, and an account counts its writes. That is why these clients
 //! share no keys with HTTP clients.
 //!
-//! The workload [`search`] has only Redis clients, and needs neither transactions nor versions.
+//! The workloads [`search`] and [`flush`] have only Redis clients, and need no versions.
 
 mod bank;
+pub(super) mod flush;
 mod lists;
 pub(super) mod search;
 
