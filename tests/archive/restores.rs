@@ -25,7 +25,6 @@ async fn a_flush_is_listed_and_undone_in_a_cluster_of_another_shape() {
     let archive = "archive --archive-key key";
     let old =
         start_node(&mut world, &format!("--shards 2 --colocate job: --archive {archive}")).await;
-    // A flush of this many keys takes several entries in each group.
     let many: Vec<_> = (0..10_000).map(|number| (format!("k{number}"), "plaintext")).collect();
     for pairs in many.chunks(1000) {
         redis(&old.url).mset::<_, _, ()>(pairs).expect("written");

@@ -172,7 +172,7 @@ async fn a_watch_that_resumes_after_a_flush_gets_each_deletion() {
     let dev = world.start_dev(1).await;
     let client = client(&[&dev.url]);
 
-    // The flush takes three steps. Its keys are small, large, expiring, or have expiring fields.
+    // The keys are small, large, expiring, or have expiring fields.
     let keys: Vec<String> = (0..10_000).map(|number| format!("k{number:04}")).collect();
     let mut fill = redis::pipe();
     for [small, large, expiring, hash] in keys.as_chunks().0 {

@@ -2,6 +2,7 @@
 //!
 //! `jepsen replace` does that under load, and `store::apply::moves` checks it during moves.
 
+mod flushes;
 mod returning;
 mod unfinished;
 
