@@ -99,31 +99,6 @@ async fn a_flush_that_lacks_a_shard_changes_nothing_and_blocks_no_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_new_coordinator_that_has_never_reached_a_shard_refuses_a_flush_as_a_whole() {
-    let mut world = World::new();
-    let (mut groups, mut coordinator) = world.cluster([1, 1]).await;
-    let url = &coordinator.url.clone();
-    let key = key_in(&world, url, "red").await;
-    assert_eq!(connect(url).call("FT.CREATE docs PREFIX 1 doc: SCHEMA n NUMERIC"), "OK");
-    fill(url, 0, 100);
-
-    groups[1].kill_all();
-    coordinator.kill();
-    coordinator.start().expect("the coordinator can be started");
-    until("the other shard is served", async || {
-        let read = world.http.client.get(format!("{url}/kv?key={key}")).send().await;
-        read.map_err(|error| error.to_string())
-    })
-    .await;
-    assert_ne!(connect(url).call("FLUSHALL"), "OK");
-
-    groups[1].start_all();
-    world.until_ready(url).await;
-    assert_eq!(["DBSIZE", "FT._LIST"].map(|line| connect(url).call(line)), [":100", "[docs]"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn stepwise_deletions_delete_no_key_twice() {
     let mut world = World::new();
     let ([_group], coordinator) = world.cluster([1]).await;

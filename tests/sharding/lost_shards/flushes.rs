@@ -73,24 +73,24 @@ async fn an_open_flush_without_a_decision_deletes_no_key() {
 #[ignore = "slow"]
 async fn no_command_treats_the_keys_that_a_new_shard_awaits_as_absent() {
     let mut world = World::new();
-    let ([_red, mut green], coordinator) = cluster(&mut world, [1, 1]).await;
+    let ([mut red, _green], coordinator) = cluster(&mut world, [1, 1]).await;
     let url = &coordinator.url;
     world.sage(url, &["backup", "all.jsonl"]).await.exited(0);
 
-    // Each command waits until the keys are restored.
+    // Green decides transactions without keys. Each command waits until red has its keys.
     let counts = ["MULTI", "DBSIZE", "EXEC"];
     let flush = ["MULTI", "FLUSHDB", "EXEC"];
     for (lines, reply, left) in [(counts, format!("[:{KEYS}]"), KEYS), (flush, "[OK]".into(), 0)] {
-        lose(&mut green);
-        fence(&world, url, "green", None).await;
+        lose(&mut red);
+        fence(&world, url, "red", None).await;
         until("the new shard waits for its keys", async || {
             let said = world.sage(url, &["status"]).await.stdout;
-            if said.contains("If `sage ring replace green` is not") { Ok(()) } else { Err(said) }
+            if said.contains("If `sage ring replace red` is not") { Ok(()) } else { Err(said) }
         })
         .await;
         let mut client = connect(url);
         client.send_pipeline(&lines).expect("sent");
-        replace(&world, url, "green --from all.jsonl --yes").await.exited(0);
+        replace(&world, url, "red --from all.jsonl --yes").await.exited(0);
 
         assert_eq!(lines.map(|_| client.next())[2], reply);
         assert_eq!(client.call("DBSIZE"), format!(":{left}"));
