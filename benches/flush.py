@@ -89,7 +89,7 @@ def flush(processes, program, options):
         finally:
             done.set()
 
-    print(f"{program}: the reply after {took * 1000:.0f} ms; another client waits {waited.result() * 1000:.0f} ms")
+    print(f"{program}: the reply after {took:.3f} s; another client waits {waited.result():.3f} s")
     for node in nodes:
         node.destroy()
 

@@ -13,7 +13,7 @@ use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::topology::Topology;
 
 use crate::archive::bucket::ClusterArchive;
-use crate::archive::deletions::{self, Deletion, MASS_KEYS_MIN};
+use crate::archive::deletions::{self, Deletion, Deletions, MASS_KEYS_MIN};
 use crate::archive::envelope::OBJECT_BYTES_MAX;
 use crate::archive::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName};
 use crate::offline::history::BadObject;
@@ -302,14 +302,19 @@ impl Catalog {
     }
 
     pub(crate) fn flushes(&self) -> Vec<Deletion> {
-        deletions::events(self.segments().map(|segment| segment.deletions.flushed))
+        self.deletions(|deletions| deletions.flushed)
     }
 
     pub(crate) fn mass_deletions(&self) -> Vec<Deletion> {
-        let mut events =
-            deletions::events(self.segments().map(|segment| segment.deletions.deleted));
+        let mut events = self.deletions(|deletions| deletions.deleted);
         events.retain(|event| event.keys >= MASS_KEYS_MIN);
         events
+    }
+
+    /// The events of one kind. A new leader may have uploaded the entries of its predecessor again.
+    fn deletions(&self, kind: fn(Deletions) -> Deletion) -> Vec<Deletion> {
+        let all = self.segments().map(|segment| (segment.timeline.group, kind(segment.deletions)));
+        deletions::events(all.collect::<BTreeSet<_>>().into_iter().map(|(_, deletion)| deletion))
     }
 
     /// The most recent segment of each group.

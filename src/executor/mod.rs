@@ -582,6 +582,14 @@ impl Executor {
         self.subtxns.holder(key).is_some() || self.state().open_txns.locks(key)
     }
 
+    /// As [`Executor::is_locked`], without the locks of the job's own transaction. A flush waits for
+    /// keys that its own lock covers.
+    pub(crate) fn is_locked_against(&self, job: &Job, key: &Key) -> bool {
+        let own = if let Job::Step(step) = job { Some(&step.txn) } else { None };
+        self.subtxns.holder(key).is_some_and(|holder| Some(holder) != own)
+            || self.state().open_txns.locks(key)
+    }
+
     /// Whether a job that waits for [`Wait::Indexer`] must go on waiting, at the group's time
     /// `now`.
     pub(crate) fn is_throttling(&self, backlog: Backlog, now: TimestampMs) -> bool {

@@ -213,10 +213,12 @@ impl ArchiveReport {
             let DeletionReport { before, restorable, kind, keys } = deletion;
             let advice = if *restorable {
                 format!("to undo it, restore --at {before}")
+            } else if self.periods.last().is_some_and(|newest| newest.to < *before) {
+                "the archive has yet to reach the point before it".into()
             } else {
                 format!("the point before it is lost: {before}")
             };
-            vec![format!("{kind} of {keys} keys:"), advice]
+            vec![format!("{kind} of {}:", key_count(*keys)), advice]
         });
         lines.push(table(&rows.collect::<Vec<_>>()));
         lines.join("\n")

@@ -84,7 +84,9 @@ fn a_flush_ends_unprepared_transactions_and_waits_for_prepared_ones() {
     assert_eq!(leader.run(&flush(0)), Executed::Blocked(vec![key("b")]));
     assert_eq!(end(&mut leader, 0, unprepared, decide()), ABANDONED);
 
+    assert!(leader.executor.is_locked_against(&flush(0), &key("b")));
     leader.run(&finish(1));
+    assert!(!leader.executor.is_locked_against(&flush(0), &key("b")), "it waits for itself");
     let locked = leader.run(&flush(0));
     assert_eq!(end(&mut leader, FLUSH, locked, decide()), Ok(Output::Done));
     assert_eq!(leader.read("EXISTS a b k"), Ok(Reply::Integer(0)));

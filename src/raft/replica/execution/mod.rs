@@ -483,7 +483,7 @@ impl ExecutionTask {
     /// Whether a job must be parked without an attempt: one of the `keys` that it has waited for is
     /// still locked, or the job would overtake a parked job that wants the same key.
     fn must_wait(&self, job: &Job, keys: &BTreeSet<Key>) -> bool {
-        keys.iter().any(|key| self.executor.is_locked(key))
+        keys.iter().any(|key| self.executor.is_locked_against(job, key))
             || self.executor.will_wait_for(job).any(|key| self.parked.wanted.contains(key))
     }
 
