@@ -35,7 +35,6 @@
 
 mod batches;
 mod expiry;
-mod flush;
 pub(crate) mod headroom;
 mod http;
 mod invariants;
@@ -428,7 +427,7 @@ impl Executor {
                 KeySet::declared_by(&ClientWrite::Redis(Arc::clone(pipeline)))
             }
             Job::Step(step) if matches!(executed, Executed::Waiting(_)) => {
-                KeySet::of(&step.lock).with_spans(flush::locked_spans(step))
+                KeySet::of(&step.lock).with_spans(subtxns::flush::locked_spans(step))
             }
             _ => return,
         };

@@ -2,6 +2,7 @@
 //! in the leader's memory; see [`sagedb_protocol::cross_shard`].
 
 pub(super) mod expiring_fields;
+pub(super) mod flush;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

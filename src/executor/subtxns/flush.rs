@@ -1,5 +1,5 @@
-//! A group's side of a flush: a [transaction](super::participant) with one step, which locks whole
-//! databases (`docs/decisions/flushes.md`).
+//! A group's side of a flush: a [transaction](crate::executor::participant) with one step, which
+//! locks whole databases (`docs/decisions/flushes.md`).
 //!
 //! # Rules
 //!
@@ -31,13 +31,13 @@ use crate::executor::{Executed, Executor, Inputs};
 use crate::store::apply::work;
 
 /// The keys of the databases that a step locks.
-pub(super) fn locked_spans(step: &TxnOperation) -> Vec<Span> {
+pub(in crate::executor) fn locked_spans(step: &TxnOperation) -> Vec<Span> {
     step.lock.iter().filter_map(names::locked_database).flat_map(names::database_spans).collect()
 }
 
 impl Executor {
     /// Locks the databases of a flush.
-    pub(super) fn lock_databases(
+    pub(in crate::executor) fn lock_databases(
         &mut self,
         step: &TxnOperation,
         catalog: Option<&CatalogChange>,
@@ -97,12 +97,12 @@ impl Executor {
     }
 
     /// The [work] of the effects that [`Executor::add_flush_effects`] will add.
-    pub(super) fn flush_work(&self, held: &SubtxnState) -> usize {
+    pub(in crate::executor) fn flush_work(&self, held: &SubtxnState) -> usize {
         held.flushed().map(|database| work::of_flush(self.state(), database)).sum()
     }
 
     /// Gives a flush its effects, right before they are logged.
-    pub(super) fn add_flush_effects(&mut self, held: &mut SubtxnState) {
+    pub(in crate::executor) fn add_flush_effects(&mut self, held: &mut SubtxnState) {
         self.subtxns.remove_if(|other| held.flushed().any(|own| other.listed.contains(&own)));
         self.batches.tip.merge();
 
@@ -122,7 +122,7 @@ impl Executor {
     }
 
     /// The lock of a flush for which an action must wait, if there is one.
-    pub(super) fn flush_before(&self, action: &Action) -> Option<Key> {
+    pub(in crate::executor) fn flush_before(&self, action: &Action) -> Option<Key> {
         match action {
             Action::ChangeCatalog(_) => {
                 Some(names::catalog_lock()).filter(|key| self.is_locked(key))
