@@ -16,7 +16,7 @@ use crate::raft::leadership::timing::Timing;
 use crate::store::wal::WAL_CACHE_BYTES_MAX;
 
 /// The least [`ReplicaOptions::follower_window`], which keeps a fast link busy.
-const WINDOW_BYTES_MIN: usize = 4 * 1024 * 1024;
+const WINDOW_BYTES_MIN: usize = 2 * 1024 * 1024;
 use crate::telemetry::Telemetry;
 
 /// How a process admits its peers.
@@ -110,7 +110,7 @@ impl ReplicaOptions {
             max_memory,
             watch_history: default.watch_history.min(share),
             log_cache: default.log_cache.min(share),
-            follower_window: usize::try_from(share / 4).unwrap_or(usize::MAX).max(WINDOW_BYTES_MIN),
+            follower_window: usize::try_from(share / 8).unwrap_or(usize::MAX).max(WINDOW_BYTES_MIN),
             ..default
         }
     }
