@@ -29,6 +29,7 @@ mod slow_log;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -160,6 +161,9 @@ pub(crate) struct Origin<'a> {
     pub(crate) group: Option<GroupId>,
     /// Whether the client has routed the units: that group owns the slots of their declared keys.
     pub(crate) is_routed: bool,
+    /// Set if the units must take effect in their order, even in different groups. It counts the
+    /// next units that go run by run, because a faster way has failed for them.
+    pub(crate) order: Option<&'a AtomicUsize>,
     /// How fresh reads must be.
     pub(crate) consistency: Consistency,
     /// The deadline.

@@ -190,11 +190,6 @@ impl Coordinator {
         self.dispatcher.ring.active().ok().map(|active| look(&active.topology))
     }
 
-    /// Whether the ring has several groups, or is not known yet.
-    pub(crate) fn has_several_groups(&self) -> bool {
-        !self.dispatcher.ring.active().is_ok_and(|active| active.groups.len() == 1)
-    }
-
     /// The URLs of the members of each group, by its name. Empty while there is no ring.
     pub(crate) fn member_urls(&self) -> BTreeMap<Arc<str>, Vec<Arc<str>>> {
         let Ok(ring) = self.dispatcher.ring.active() else { return BTreeMap::new() };

@@ -156,7 +156,10 @@ impl Job {
             }
             Self::Step(step) => match &step.work {
                 Work::Txn(txn) => of_txn(txn),
-                Work::Redis { work: RedisWork::Units(units), .. } => of_units(units),
+                Work::Redis {
+                    work: RedisWork::Units(units) | RedisWork::SmallUnits(units),
+                    ..
+                } => of_units(units),
                 Work::Lock | Work::Redis { .. } | Work::Flush { .. } => 0,
             },
             _ => 0,
@@ -581,8 +584,8 @@ impl Executor {
         self.subtxns.holder(key).is_some() || self.state().open_txns.locks(key)
     }
 
-    /// As [`Executor::is_locked`], without the locks of the job's own transaction. A flush waits for
-    /// keys that its own lock covers.
+    /// As [`Executor::is_locked`], without the locks of the job's own transaction. A flush waits
+    /// for keys that its own lock covers.
     pub(crate) fn is_locked_against(&self, job: &Job, key: &Key) -> bool {
         let own = if let Job::Step(step) = job { Some(&step.txn) } else { None };
         self.subtxns.holder(key).is_some_and(|holder| Some(holder) != own)

@@ -18,10 +18,12 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
+use keyspace::effect::EffectOp;
 use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::redis::names::{self, DATABASES};
 use keyspace::redis::reply::Reply;
-use keyspace::{Keyspace, WriteSet};
+use keyspace::{Effect, Keyspace, WriteSet};
+use sagedb_base::knobs;
 use sagedb_base::limits::{EFFECTS_MAX, WRITE_BYTES_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Commit, Outcome};
@@ -40,6 +42,7 @@ use sagedb_types::kv::scan::Span;
 use sagedb_types::ring::topology::WrongShard;
 
 use crate::executor::redis::UnitRunner;
+use crate::executor::redis::redelivery::RedeliveredKeys;
 use crate::executor::subtxns::SubtxnState;
 use crate::executor::subtxns::expiring_fields::ExpiringFields;
 use crate::executor::throttle::Meter;
@@ -60,6 +63,18 @@ const KEPT_RESULT_BYTES_MAX: usize = 1024 * 1024;
 impl Executor {
     /// Locks the keys of a step, and executes its work.
     pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
+        self.redelivered.update(&self.batches.tip.state().settings);
+        match self.execute_step(step, inputs) {
+            // The transaction may have locks in other groups, so it could deadlock.
+            Executed::Blocked(_) | Executed::Waiting(_) if step.is_trial() => {
+                self.subtxns.remove(&step.txn);
+                Executed::Provisional(StepReply::Lost)
+            }
+            executed => executed,
+        }
+    }
+
+    fn execute_step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
         let txn = step.txn;
         let now = self.now_ms();
         let steps_done = step.subtxn.map_or(0, |subtxn| subtxn.steps);
@@ -109,10 +124,7 @@ impl Executor {
         let Some(held) = self.subtxns.get_mut(&txn) else {
             return Executed::Provisional(StepReply::Lost);
         };
-        if let Some(span) = step.work.listed() {
-            held.listed
-                .extend((0..DATABASES).filter(|database| names::has_keys_in(*database, span)));
-        }
+        held.listed.extend(listed_databases(&step.work));
         held.fields.observe(&step.work, held.instant.1 / 1000);
 
         // Execute the work on the transaction's write set. The tip does not change yet.
@@ -134,7 +146,7 @@ impl Executor {
         let locked_bytes = held.locked_bytes;
         let mut meter = Meter::new(tip, writes.effects().len());
         let (result, writes, _) = view.run(writes, (held.ts, inputs), |db| {
-            let result = execute_work(db, &step.work, &self.blocked, inputs)?;
+            let result = execute_work(db, &step.work, &self.blocked, &self.redelivered, inputs)?;
             assert!(step.work.is_answered_by(&result), "a step has skipped some of its work");
             let fits = db.writes().bytes() + locked_bytes <= WRITE_BYTES_MAX + LOCKED_BYTES_EXTRA;
             if !fits || !has_few_locks {
@@ -146,6 +158,7 @@ impl Executor {
             Ok(result)
         });
 
+        let kept = kept_pops(&writes.effects()[held.acknowledged_effects..]);
         if result.is_ok() {
             held.acknowledged_effects = writes.effects().len();
         }
@@ -175,6 +188,9 @@ impl Executor {
         };
         held.subtxn = subtxn;
         held.last_reply = Some(kept_for_retry(&reply));
+        for key in &kept {
+            self.subtxns.lock(txn, key, None, now);
+        }
         Executed::Provisional(reply)
     }
 
@@ -487,6 +503,18 @@ fn keyed_id(TxnKey { key, hash }: &TxnKey, keys: &BTreeSet<Key>, state: &State) 
     KeyedWriteId { key: key.clone(), write: Some(*hash), tokens, batch: None }
 }
 
+/// The databases whose keys the work may list or count.
+fn listed_databases(work: &Work) -> impl Iterator<Item = u8> {
+    let of_span = |span| (0..DATABASES).filter(move |database| names::has_keys_in(*database, span));
+    work.listed().into_iter().flat_map(of_span)
+}
+
+/// The new keys with the copies of popped elements. No coordinator could have named them.
+fn kept_pops(effects: &[Effect]) -> Vec<Key> {
+    let puts = effects.iter().filter(|effect| matches!(effect.op, EffectOp::Put { .. }));
+    puts.map(|effect| &effect.key).filter(|key| names::is_kept(key)).cloned().collect()
+}
+
 /// A copy of a reply, but without a large result. A retry of such a step restarts the transaction.
 fn kept_for_retry(reply: &StepReply) -> StepReply {
     match reply {
@@ -518,7 +546,9 @@ fn grows(work: &Work) -> bool {
         Work::Lock | Work::Flush { .. } => false,
         Work::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
         Work::Redis { work, .. } => match work {
-            RedisWork::Units(units) => units.iter().flat_map(Unit::calls).any(Invocation::grows),
+            RedisWork::Units(units) | RedisWork::SmallUnits(units) => {
+                units.iter().flat_map(Unit::calls).any(Invocation::grows)
+            }
             RedisWork::Record(_) => true,
             RedisWork::Fetch(_)
             | RedisWork::List(_)
@@ -533,6 +563,7 @@ fn execute_work(
     db: &mut Keyspace<'_>,
     work: &Work,
     blocked: &Blocked,
+    redelivered: &RedeliveredKeys,
     inputs: &Inputs,
 ) -> Result<WorkResult, Abort> {
     if let Some(space) = inputs.full
@@ -550,7 +581,7 @@ fn execute_work(
 
     // The step is admitted as a whole, so its commands are neither refused nor paced.
     let inputs = &Inputs { full: None, is_paced: false, ..*inputs };
-    let runner = UnitRunner::new(client, inputs, &[]);
+    let runner = UnitRunner::new(client, inputs, &redelivered.patterns);
     execute_redis_work(db, work, blocked, &runner).map_err(Abort::from)
 }
 
@@ -564,6 +595,19 @@ fn execute_redis_work(
         RedisWork::Units(units) => {
             let replies = units.iter().map(|unit| runner.unit(db, unit));
             WorkResult::Replies(replies.collect::<Result<_, _>>()?)
+        }
+        RedisWork::SmallUnits(units) => {
+            let mut replies = Vec::with_capacity(units.len());
+            let mut bytes = 0;
+            for unit in units {
+                let reply = runner.unit(db, unit)?;
+                bytes += reply.held_bytes();
+                if bytes > knobs::READ_REPLY_BYTES.get() {
+                    return Err(Abort::ReplyLimit.into());
+                }
+                replies.push(reply);
+            }
+            WorkResult::Replies(replies)
         }
         RedisWork::Fetch(keys) => {
             let mut items = Vec::new();

@@ -108,7 +108,6 @@ impl<'a> Sampler<'a> {
 
         let is_atomic = match unit {
             Some(unit) if unit.access() == Access::Read || unit.calls().is_empty() => return 0,
-            Some(Unit::Call(call) | Unit::Pop(call)) => !call.is_atomic_per_key(),
             Some(_) => true,
             None => matches!(write, ClientWrite::Txn(Txn::Atomic { .. })),
         };

@@ -124,6 +124,10 @@ impl View<'_> {
     fn check_key(&self, key: &Key, right: Right) -> Result<(), Abort> {
         let is_locked = match self.role {
             ViewRole::Participant(locked) if locked.contains(key) => return Ok(()),
+            // The copy of a pop has a new name, in the range of its locked list.
+            ViewRole::Participant(_) if right == Right::Write && names::is_kept(key) => {
+                return Ok(());
+            }
             ViewRole::Participant(_) | ViewRole::Lister => return Err(Abort::Foreign(key.clone())),
             ViewRole::Reader if right == Right::Read => {
                 self.state.is_undecided(key, self.state.clock)

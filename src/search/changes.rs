@@ -108,6 +108,7 @@ pub(super) async fn delete_documents(
         receipt: None,
         group: None,
         is_routed: false,
+        order: None,
         consistency: Consistency::Linearizable,
         deadline,
     };

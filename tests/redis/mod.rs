@@ -1,6 +1,6 @@
 //! Redis clients: several of them, with HTTP clients beside them, on different nodes.
 
-mod all_keys;
+pub(crate) mod all_keys;
 pub(crate) mod amplification;
 pub(crate) mod backlogs;
 pub(crate) mod change_feed;

@@ -79,7 +79,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
     let url = &coordinator.url;
     let up = key_of(&world, url, "red").await;
     let down = key_of(&world, url, "green").await;
-    redis(url).set::<_, _, ()>(up, "deleted below").expect("written");
+    redis(url).set::<_, _, ()>(up, "stays").expect("written");
     green.kill_all();
 
     let cases: [(String, &[&str]); 5] = [
@@ -87,7 +87,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
         (format!("INCR {down}\r\nINCR {{{up}}}b\r\n"), &["-UNAVAILABLE ", ":1"]),
         (format!("INCR {down}\r\n"), &["-LOADING "]),
         (format!("MULTI\r\nINCR {down}\r\nEXEC\r\n"), &["+OK", "+QUEUED", "-LOADING "]),
-        (format!("DEL {down} {up}\r\n"), &["-ERR command partially applied"]),
+        (format!("DEL {down} {up}\r\n"), &["-LOADING "]),
     ];
     let clients = cases.map(|(sent, replies)| (Raw::sending(url, sent), replies));
     for (mut client, replies) in clients {
@@ -98,6 +98,7 @@ async fn only_a_command_outside_a_pipeline_is_answered_with_loading() {
         client.send("PING\r\n");
         client.expect("+PONG");
     }
+    assert_eq!(redis(url).get(up), Ok("stays".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

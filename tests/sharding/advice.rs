@@ -114,7 +114,7 @@ async fn advice_counts_real_transactions_and_never_pins_most_of_the_data() {
         client.call(&format!("SETRANGE cache:{number} 1000 v"));
     }
 
-    client.call("DEL cache:1 cache:2");
+    client.call("MGET cache:1 cache:2");
     assert_eq!(advice().await["cross_shard"], 0);
 
     client.call("RENAME cache:3 cache:4");

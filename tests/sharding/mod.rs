@@ -8,6 +8,7 @@ mod crowds;
 mod long_scripts;
 mod lost_shards;
 mod messages;
+mod ordering;
 mod port_kinds;
 mod quorum;
 pub(crate) mod read_only;

@@ -1,4 +1,4 @@
-//! A cross-shard `MULTI` of `GET` and `MGET` writes to no log, and is still atomic.
+//! A cross-shard `MULTI` that only reads writes to no log, and is still atomic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use crate::common::world::{World, redis};
 use crate::sharding::{cross_shard_count, key_in};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_multi_that_reads_strings_does_without_locks() {
+async fn a_multi_that_only_reads_does_without_locks() {
     let mut world = World::new();
     let (_groups, coordinator) = world.cluster([1, 1]).await;
     let url = &coordinator.url;
@@ -30,7 +30,7 @@ async fn only_a_multi_that_reads_strings_does_without_locks() {
         ("PING".to_owned(), "[r [g r]]", 0),
         (format!("WATCH {red}"), "[r [g r]]", 1),
         (format!("DEL {green}"), "[r [nil r]]", 1),
-        (format!("RPUSH {green} element"), "[r [nil r]]", 2),
+        (format!("RPUSH {green} element"), "[r [nil r]]", 1),
     ] {
         client.call(&before);
         client.send_pipeline(&multi).expect("sent");
@@ -40,11 +40,10 @@ async fn only_a_multi_that_reads_strings_does_without_locks() {
     }
 
     // A long reply needs the memory accounting of a transaction with locks.
-    client.call(&format!("DEL {green}"));
-    client.call(&format!("SETRANGE {green} 2000000 g"));
+    client.call(&format!("SETRANGE {red} 2000000 r"));
     client.send_pipeline(&multi).expect("sent");
     assert!(multi.map(|_| client.next())[3].len() > 2_000_000);
-    assert_eq!(cross_shard_count(&world, url).await, 3);
+    assert_eq!(cross_shard_count(&world, url).await, 2);
 }
 
 /// Counts the transactions that see a write but miss an earlier one, while leaders are paused and

@@ -70,6 +70,9 @@ bugs! {
     /// A node delivers a message without waiting for its predecessors in other groups. Visible as
     /// messages of one connection that overtake each other.
     UnorderedMessages = "unordered-messages",
+    /// A main port sends the commands of a pipeline to their groups in parallel. Breaks the order
+    /// of a connection. Visible as a later write without an earlier one.
+    UnorderedPipelines = "unordered-pipelines",
     /// A replica replies with success to an append that it refused because the leader's term is
     /// over. Breaks: a leader of an older term can't commit anything. Visible when a leader that
     /// was paused or isolated returns: its acknowledged writes are lost, and its reads are stale.

@@ -99,12 +99,22 @@ pub struct TxnOperation {
     pub work: Work,
     /// Steps with the same number execute at the same time, which stands still during a script.
     pub instant: u32,
-    /// The time that written items get. The first group chooses it.
+    /// The time that written items get. Without one, the group chooses it, and the step follows the
+    /// earlier writes that wait for its keys.
     pub ts: Option<TimestampMs>,
     /// The client's id for the transaction.
     pub key: Option<TxnKey>,
     /// If no step follows for this long, a waiting request ends the subtransaction.
     pub timeout_ms: u32,
+}
+
+impl TxnOperation {
+    /// Whether it is a first step that all groups get at once, and that must not wait for anything.
+    /// Since version 7.
+    pub fn is_trial(&self) -> bool {
+        let is_first = self.subtxn.is_none() && self.ts.is_none();
+        is_first && !self.waits && !matches!(self.work, Work::Flush { .. })
+    }
 }
 
 /// The work of a [`TxnOperation`].
@@ -177,6 +187,9 @@ pub enum RedisWork {
         /// Refuse this unless the group has owned the same ranges since this entry.
         owner_since: Index,
     },
+    /// As [`RedisWork::Units`], but aborts once the replies exceed those of a pipeline in one
+    /// group. Since version 7.
+    SmallUnits(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
 }
 
 impl Work {
@@ -207,7 +220,10 @@ impl Work {
             | (Self::Txn(_), WorkResult::Txn(_)) => true,
             (Self::Lock | Self::Txn(_) | Self::Flush { .. }, _) => false,
             (Self::Redis { work, .. }, _) => match (work, result) {
-                (RedisWork::Units(units), WorkResult::Replies(all)) => units.len() == all.len(),
+                (
+                    RedisWork::Units(units) | RedisWork::SmallUnits(units),
+                    WorkResult::Replies(all),
+                ) => units.len() == all.len(),
                 (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),
                 (RedisWork::Record(sent), WorkResult::Recorded(count)) => sent.len() == *count,
                 (RedisWork::List(_) | RedisWork::Awaited(_), WorkResult::Keys(_)) => true,

@@ -264,15 +264,6 @@ impl Invocation {
         self.command().is_ok_and(|command| command.access_of(&self.args) == Access::Grow)
     }
 
-    /// Whether the call needs no transaction even if its keys belong to several groups, as long as
-    /// it is outside of `MULTI` and scripts.
-    pub fn is_atomic_per_key(&self) -> bool {
-        let name = self.args.command().map_or("", |command| command.name);
-        matches!(name, "del" | "unlink" | "exists" | "touch" | "mget" | "json.mget" | "xread")
-            || matches!(name, "blpop" | "brpop" | "lmpop" | "blmpop")
-            || matches!(name, "bzpopmax" | "bzpopmin" | "zmpop" | "bzmpop")
-    }
-
     /// A cursor over the arguments.
     pub fn cursor(&self) -> Args<'_> {
         Args::new(&self.args, self.database)

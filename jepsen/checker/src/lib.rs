@@ -18,6 +18,7 @@ pub mod notation;
 pub mod online;
 mod order;
 mod parts;
+mod pipelines;
 mod queue;
 mod register;
 mod resend;
@@ -62,6 +63,8 @@ pub enum Workload {
     Search,
     /// Write all keys of a database together, flush it, and read any key: is a flush atomic?
     Flush,
+    /// Increment and read counters in pipelines: do several shards answer like one server?
+    Pipelines,
 }
 
 impl Workload {
@@ -70,6 +73,7 @@ impl Workload {
         match self {
             Self::Register | Self::Ledger | Self::Search => "linearizability of each key",
             Self::Flush => "linearizability of the whole database",
+            Self::Pipelines => "linearizability of each command, in the order of its connection",
             Self::Stale => "linearizability of each key, and bounded staleness of stale reads",
             Self::ListAppend | Self::Bank => "strict serializability",
             Self::Watch => "exactly-once, ordered delivery of changes",
@@ -117,6 +121,9 @@ pub fn check(workload: Workload, keys_move: bool, history: &[Event]) -> Checked 
         Workload::Resend => Checked { anomalies: resend::check(&keys), unknown: Vec::new() },
         Workload::HotKeys => {
             Checked { anomalies: resend::check_hot_keys(&keys), unknown: Vec::new() }
+        }
+        Workload::Pipelines => {
+            Checked { anomalies: Vec::from_iter(pipelines::check(history)), unknown: Vec::new() }
         }
         Workload::Watch => Checked { anomalies: watch::check(history), unknown: Vec::new() },
     };

@@ -45,6 +45,8 @@ pub enum Value {
     Pair([KeyWrite; 2]),
     /// The changes that a watcher received, in this order.
     Changes(Vec<Change>),
+    /// The commands of a pipeline that have succeeded, in this order.
+    Pipeline(Vec<Command>),
     /// A value that no write of the key explains, verbatim.
     Foreign(String),
 }
@@ -110,6 +112,15 @@ pub struct KeyWrite {
     pub version: Option<u64>,
 }
 
+/// An atomic command on counters.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Command {
+    /// Whether it adds 1 to each of its counters, or only reads them.
+    pub increments: bool,
+    /// The number of each counter, and its count afterwards.
+    pub counts: Vec<(u8, u64)>,
+}
+
 /// A change as a watcher received it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Change {
@@ -137,7 +148,12 @@ impl Value {
             | Self::Transfer { id: number, .. } => *number,
             Self::List(list) => list.last().copied().unwrap_or(0),
             Self::Pair([first, _]) => first.number,
-            Self::None | Self::Lists(_) | Self::Bank(_) | Self::Changes(_) | Self::Foreign(_) => 0,
+            Self::None
+            | Self::Lists(_)
+            | Self::Bank(_)
+            | Self::Changes(_)
+            | Self::Pipeline(_)
+            | Self::Foreign(_) => 0,
         }
     }
 }
@@ -176,6 +192,14 @@ impl fmt::Display for Value {
             }
             Self::Pair(pair) => {
                 write!(f, "{}", join(pair, |one| format!("{} {}", one.key, one.number)))
+            }
+            Self::Pipeline(commands) => {
+                let command = |Command { increments, counts }: &Command| {
+                    let counts = counts.iter().map(|(key, count)| format!("{key}={count}"));
+                    let verb = if *increments { "incr" } else { "get" };
+                    format!("{verb} {}", counts.collect::<Vec<_>>().join(" "))
+                };
+                write!(f, "{}", join(commands, command))
             }
             Self::Changes(changes) => {
                 let change = |one: &Change| {

@@ -189,6 +189,22 @@ impl RedisClient {
         Ok(self.call(vec![command], writes).await?.remove(0))
     }
 
+    /// Sends commands together, and returns the outcome of each.
+    pub(crate) async fn pipeline(
+        &mut self,
+        commands: Vec<Cmd>,
+        writes: bool,
+    ) -> Vec<Result<Value, Outcome>> {
+        let outcome = |reply| match reply {
+            Value::ServerError(error) => Err(refusal(&error, writes)),
+            reply => Ok(reply),
+        };
+        match self.exchange(&pipeline_of(commands), writes).await {
+            Ok(replies) => replies.into_iter().map(outcome).collect(),
+            Err(outcome) => vec![Err(outcome)],
+        }
+    }
+
     /// Sends a command on a new connection, which reads nothing by itself. `None` if that fails.
     pub(crate) async fn send_without_reading(&self, command: &Cmd) -> Option<redis::Connection> {
         let client = self.ports[self.current].client.clone();
@@ -203,12 +219,7 @@ impl RedisClient {
     /// Sends commands together, and returns a reply for each, unless one is an error. `writes` says
     /// whether they may have an effect if no reply comes.
     async fn call(&mut self, commands: Vec<Cmd>, writes: bool) -> Result<Vec<Value>, Outcome> {
-        let mut pipeline = redis::pipe();
-        pipeline.ignore_errors();
-        for command in commands {
-            pipeline.add_command(command);
-        }
-
+        let pipeline = pipeline_of(commands);
         if self.ports[self.current].connection.is_none() {
             self.current = (self.current + 1) % self.ports.len();
         }
@@ -276,6 +287,16 @@ impl RedisClient {
             Err(error) => Err(Outcome::Failed(error.to_string())),
         }
     }
+}
+
+/// A pipeline whose errors are replies.
+fn pipeline_of(commands: Vec<Cmd>) -> redis::Pipeline {
+    let mut pipeline = redis::pipe();
+    pipeline.ignore_errors();
+    for command in commands {
+        pipeline.add_command(command);
+    }
+    pipeline
 }
 
 /// Runs a call of the library on the one thread that has the tasks of all its connections.

@@ -26,7 +26,7 @@ const COMMON: &str = "test --fail-fast --duration 20s --groups 1";
 const LISTS_BROKEN: &str = "list-broken lost-write not-serializable";
 
 /// Each bug, the options that expose it, and the anomalies that prove it.
-const BUGS: [(&str, &str, &str); 25] = [
+const BUGS: [(&str, &str, &str); 26] = [
     ("ack-before-sync", "--workload ledger --nemesis kill --target all", "lost-write stale-read"),
     ("apply-twice", "--nemesis kill", "applied-twice replicas-differ"),
     // If all three replicas differed, none could tell which is right.
@@ -63,6 +63,7 @@ const BUGS: [(&str, &str, &str); 25] = [
     ("stale-index", "--workload search --nemesis none", "stale-read not-linearizable"),
     ("stepwise-flush", "--workload flush --nemesis none", "not-linearizable foreign-value"),
     ("torn-txn", "--workload bank --nemesis none", "bank-broken"),
+    ("unordered-pipelines", "--workload pipelines --nemesis none --groups 3", "not-serializable"),
     // Each method of Redis clients finds a bug of its own, in both workloads.
     ("torn-txn", "--workload bank --redis multi --nemesis none", "bank-broken version-reused"),
     ("torn-txn", "--workload list-append --redis multi --nemesis none", LISTS_BROKEN),

@@ -34,8 +34,8 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
     let owners = Owners::new(&run.events);
     let faults = prolonged_by_dns(&run.faults);
     let spare = usize::from((run.setup.replicas - 1) / 2);
-    // A transaction or a flush needs all groups, and locks keys that others want. A search needs
-    // all, too.
+    // A transaction, a flush or a pipeline needs all groups, and locks keys that others want. A
+    // search needs all, too.
     let needs_all_groups = matches!(
         run.setup.workload,
         Workload::Bank
@@ -43,6 +43,7 @@ pub(super) fn check(run: &Recording) -> (u64, Vec<Anomaly>) {
             | Workload::Queue
             | Workload::Search
             | Workload::Flush
+            | Workload::Pipelines
     );
     let all: Vec<String> = (0..run.setup.groups).map(|at| group_name(at.into())).collect();
 

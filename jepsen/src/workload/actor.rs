@@ -71,8 +71,9 @@ impl Actor {
             recorder: Arc::clone(recorder),
         };
 
-        if !actor.methods.is_empty() || matches!(setup.workload, Workload::Search | Workload::Flush)
-        {
+        let has_only_redis =
+            matches!(setup.workload, Workload::Search | Workload::Flush | Workload::Pipelines);
+        if has_only_redis || !actor.methods.is_empty() {
             actor.speak_redis(servers)?;
         }
         Ok(actor)

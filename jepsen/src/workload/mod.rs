@@ -35,7 +35,7 @@ use crate::workload::ledger::Ledger;
 use crate::workload::lists::Lists;
 use crate::workload::queue::Queue;
 use crate::workload::redis::search::{self, KeyType, Search};
-use crate::workload::redis::{CreditBanks, RedisLists, flush};
+use crate::workload::redis::{CreditBanks, RedisLists, flush, pipelines};
 use crate::workload::register::Register;
 use crate::workload::watched::Watched;
 
@@ -62,6 +62,7 @@ enum Script {
     HotKeys,
     Search(Search),
     Flush,
+    Pipelines,
 }
 
 impl Script {
@@ -81,6 +82,7 @@ impl Script {
             Workload::HotKeys => Self::HotKeys,
             Workload::Search => Self::Search(Search::default()),
             Workload::Flush => Self::Flush,
+            Workload::Pipelines => Self::Pipelines,
         }
     }
 
@@ -99,6 +101,7 @@ impl Script {
             Self::HotKeys => hot_keys::step(actor).await,
             Self::Search(script) => script.step(actor).await,
             Self::Flush => flush::step(actor).await,
+            Self::Pipelines => pipelines::step(actor).await,
         }
     }
 }
@@ -109,6 +112,8 @@ pub(crate) async fn final_read(actor: &mut Actor, key: &Arc<str>) -> Event {
         search::read(actor, Action::FinalRead, key_type.prefix(), key).await
     } else if **key == *flush::REGISTER {
         flush::read(actor, Action::FinalRead).await
+    } else if **key == *pipelines::COUNTERS {
+        pipelines::final_read(actor).await
     } else if actor.methods.is_empty() {
         actor.read(Action::FinalRead, key).await
     } else {

@@ -38,8 +38,8 @@ use crate::store::state::State;
 const ROUNDS_MAX: usize = 3;
 
 /// The items of some keys at one instant.
-pub(super) struct KeySnapshot {
-    pub(super) items: BTreeMap<Key, Option<Item>>,
+struct KeySnapshot {
+    items: BTreeMap<Key, Option<Item>>,
     /// The state of each group that was read.
     positions: Vec<GroupIndex>,
     /// The latest time of these groups.
@@ -53,21 +53,20 @@ pub(super) async fn read_txn(
     deadline: Deadline,
 ) -> Result<Option<Written>, Error> {
     let keys = txn.keys().collect();
-    let snapshot = read_snapshot(dispatcher, &keys, |_| true, deadline).await?;
+    let snapshot = read_snapshot(dispatcher, &keys, deadline).await?;
     snapshot.map(|snapshot| answer(txn, snapshot)).transpose()
 }
 
-/// Reads keys atomically. Returns `None` if they keep changing, if their values exceed the size of
-/// one reply, or as soon as the caller doesn't accept a round of reads.
-pub(super) async fn read_snapshot(
+/// Reads keys atomically. Returns `None` if they keep changing, or if their values exceed the size
+/// of one reply.
+async fn read_snapshot(
     dispatcher: &Dispatcher,
     keys: &BTreeSet<&Key>,
-    accepts: fn(&[ReadAll]) -> bool,
     deadline: Deadline,
 ) -> Result<Option<KeySnapshot>, Error> {
     let mut active = dispatcher.ring.active_by(deadline).await?;
     loop {
-        match read_rounds(dispatcher, &active, keys, accepts, deadline).await {
+        match read_rounds(dispatcher, &active, keys, deadline).await {
             Err(Error::WrongShard(_)) => {
                 active = dispatcher.ring.refresh(&active, ROUTE_PAUSE_MAX, deadline).await?;
             }
@@ -81,7 +80,6 @@ async fn read_rounds(
     dispatcher: &Dispatcher,
     active: &RingSnapshot,
     keys: &BTreeSet<&Key>,
-    accepts: fn(&[ReadAll]) -> bool,
     deadline: Deadline,
 ) -> Result<Option<KeySnapshot>, Error> {
     let mut groups: SmallMap<GroupId, (&Arc<GroupView>, Vec<Key>)> = SmallMap::new();
@@ -99,7 +97,6 @@ async fn read_rounds(
         let round = match try_join_all(reads).await {
             // For example, the values exceed the size of one reply.
             Err(Error::Declined { .. }) => return Ok(None),
-            Ok(round) if !accepts(&round) => return Ok(None),
             round => round?,
         };
 

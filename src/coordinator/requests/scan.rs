@@ -89,7 +89,8 @@ async fn ask_all(
         return try_join_all(groups.iter().map(|group| ask(group, &of_group))).await;
     }
 
-    // One group may have all names. So the groups take turns, each with the memory that is left.
+    // One group may have all names. So they are asked one after the other, each with the memory
+    // that is left.
     let mut parts = Vec::new();
     for group in groups {
         let dated = ask(group, &of_group).await?;

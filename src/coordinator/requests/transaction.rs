@@ -4,7 +4,8 @@
 //! A [`TxnAttempt`] uses two-phase locking and two-phase commit:
 //!
 //! 1. The first step locks the declared keys, one group after the other. All transactions visit the
-//!    groups in the same order, so they can't deadlock.
+//!    groups in the same order, so they can't deadlock. A *trial* goes to all groups at once
+//!    instead, and fails wherever it would have to wait.
 //! 2. Later steps go to their groups in parallel, and never wait for a lock.
 //! 3. To commit, all groups but one vote. The remaining one, the *deciding group*, then logs the
 //!    decision, and the others learn it in the background. A transaction without effects only
@@ -35,6 +36,7 @@ use sagedb_protocol::cross_shard::{
 };
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
+use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_rpc::within;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
@@ -145,40 +147,38 @@ impl<'a> TxnRetries<'a> {
     ) -> Result<Begun, Error> {
         let dispatcher = self.dispatcher;
         let deadline = self.deadline;
-        let mut groups = groups.iter().filter_map(|id| ring.group(*id));
 
         // Without a leader in one group, the others would lock their keys in vain.
-        if groups.clone().all(|group| group.leader().is_some())
-            && let Some(deciding) = groups.next().cloned()
-        {
-            let mut slot = dispatcher.slot(&deciding, deadline).await?;
-            // Only with an idempotency key does the decision contain the result.
-            slot.must_acknowledge = self.key.is_some();
-            let id = TxnId { decides: deciding.id, write: slot.write };
-            return Ok(Begun::Attempt(Box::new(TxnAttempt {
-                dispatcher: Arc::clone(dispatcher),
-                id,
-                renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
-                key: self.key.clone(),
-                timeout_ms: self.timeout_ms,
-                subtxns: SmallMap::new(),
-                has_effects: false,
-                ts: None,
-                instant: 0,
-                now_us: 0,
-                times: SmallMap::new(),
-                ring: Arc::clone(ring),
-                deciding,
-                slot,
-                declared: SmallMap::new(),
-                deadline,
-            })));
+        if let Some(newer) = await_leaders(dispatcher, ring, &groups, deadline).await? {
+            return Ok(Begun::NoLeader(newer));
         }
 
-        let limits =
-            groups.filter_map(|group| Some(deadline.during_outage(group.id, group.outage()?)));
-        let until = limits.min().unwrap_or(deadline);
-        dispatcher.ring.refresh(ring, ROUTE_PAUSE_MAX, until).await.map(Begun::NoLeader)
+        let deciding = groups.iter().find_map(|id| ring.group(*id)).ok_or(Error::CrossShard)?;
+        let deciding = Arc::clone(deciding);
+        let mut slot = dispatcher.slot(&deciding, deadline).await?;
+        // Only with an idempotency key does the decision contain the result.
+        slot.must_acknowledge = self.key.is_some();
+        let id = TxnId { decides: deciding.id, write: slot.write };
+        Ok(Begun::Attempt(Box::new(TxnAttempt {
+            dispatcher: Arc::clone(dispatcher),
+            id,
+            renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
+            key: self.key.clone(),
+            timeout_ms: self.timeout_ms,
+            subtxns: SmallMap::new(),
+            has_effects: false,
+            is_trial: false,
+            follows_waiting_writes: false,
+            ts: None,
+            instant: 0,
+            now_us: 0,
+            times: SmallMap::new(),
+            ring: Arc::clone(ring),
+            deciding,
+            slot,
+            declared: SmallMap::new(),
+            deadline,
+        })))
     }
 
     /// Prepares the next attempt after a failed one.
@@ -207,6 +207,26 @@ impl<'a> TxnRetries<'a> {
     }
 }
 
+/// Returns `None` if these groups have leaders. Otherwise waits a moment, and returns the ring.
+///
+/// # Errors
+/// At the deadline.
+pub(super) async fn await_leaders(
+    dispatcher: &Dispatcher,
+    ring: &Arc<RingSnapshot>,
+    groups: &[GroupId],
+    deadline: Deadline,
+) -> Result<Option<Arc<RingSnapshot>>, Error> {
+    let groups = groups.iter().filter_map(|id| ring.group(*id));
+    if groups.clone().all(|group| group.leader().is_some()) {
+        return Ok(None);
+    }
+
+    let limits = groups.filter_map(|group| Some(deadline.during_outage(group.id, group.outage()?)));
+    let until = limits.min().unwrap_or(deadline);
+    dispatcher.ring.refresh(ring, ROUTE_PAUSE_MAX, until).await.map(Some)
+}
+
 /// One attempt. It must end with [`TxnAttempt::commit`] or [`TxnAttempt::abort`]; otherwise its
 /// locks last until they time out.
 pub(super) struct TxnAttempt {
@@ -225,6 +245,10 @@ pub(super) struct TxnAttempt {
     /// they have aborted.
     subtxns: SmallMap<GroupId, Option<Subtxn>>,
     has_effects: bool,
+    is_trial: bool,
+    /// Whether the first step follows the earlier writes that wait for its keys in each group, and
+    /// not only in the first one.
+    pub(super) follows_waiting_writes: bool,
     ts: Option<TimestampMs>,
     /// See [`TxnOperation::instant`].
     pub(super) instant: u32,
@@ -281,13 +305,19 @@ impl TxnAttempt {
         self.renewer.set_grace(grace);
     }
 
+    /// Makes the first step a trial, if that saves time. Each group then chooses its own timestamp.
+    pub(super) fn allow_trial(&mut self) {
+        self.is_trial = self.declared.len() > 1 && self.ring.level() >= ORDERED_PIPELINES;
+    }
+
     /// Whether a step was sent.
     pub(super) fn has_begun(&self) -> bool {
         !self.subtxns.is_empty()
     }
 
     /// Executes work in some groups, and locks the declared keys. The first step visits the groups
-    /// sequentially. Later steps go to their groups in parallel, and never wait for a lock.
+    /// sequentially, unless it is a trial. Later steps go to their groups in parallel, and never
+    /// wait for a lock.
     pub(super) async fn step(
         &mut self,
         mut steps: SmallMap<GroupId, GroupStep>,
@@ -298,7 +328,10 @@ impl TxnAttempt {
         // All transactions lock their groups in descending order, so they can't deadlock.
         for (group, mut lock) in mem::take(&mut self.declared).into_iter().rev() {
             steps.entry(group).or_default().lock.append(&mut lock);
-            if is_first && let Some(step) = steps.remove(&group) {
+            if is_first
+                && !self.is_trial
+                && let Some(step) = steps.remove(&group)
+            {
                 let waits_for_locks = true;
                 let step = self.message(group, step, waits_for_locks);
                 let reply = self.send_step(group, step).await;
@@ -353,7 +386,7 @@ impl TxnAttempt {
             waits,
             work,
             instant: self.instant,
-            ts: self.ts,
+            ts: self.ts.filter(|_| !(waits && self.follows_waiting_writes)),
             key: self.key.clone(),
             timeout_ms: self.timeout_ms,
         })

@@ -24,6 +24,7 @@ async fn execute(coordinator: &Coordinator, commands: &[&[&[u8]]]) -> Vec<Option
         receipt: None,
         group: None,
         is_routed: false,
+        order: None,
         consistency: Consistency::Linearizable,
         deadline: timeout(60_000),
     };

@@ -82,7 +82,8 @@ pub(super) fn keep(
 /// Deletes kept pops.
 pub(super) fn confirm(db: &mut Keyspace<'_>, kept: &[Key]) -> Result<Reply, CommandError> {
     for key in kept {
-        if names::is_kept(key) {
+        // A cross-shard transaction may have yet to store the copy. Then this waits for it.
+        if names::is_kept(key) && db.fetch(key)?.is_some() {
             db.unstage(key)?;
         }
     }

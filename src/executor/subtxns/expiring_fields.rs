@@ -86,7 +86,9 @@ impl ExpiringFields {
                 ..
             } => {}
             Work::Txn(_) => self.depend_on_all_fields(),
-            Work::Redis { work: RedisWork::Units(units), .. } => {
+            Work::Redis {
+                work: RedisWork::Units(units) | RedisWork::SmallUnits(units), ..
+            } => {
                 for unit in units {
                     match unit {
                         Unit::Call(call) | Unit::Pop(call) => self.observe_call(call),

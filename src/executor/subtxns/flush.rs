@@ -8,8 +8,8 @@
 //! 2. It waits for prepared ones while it holds its lock, so that new ones can't starve it.
 //! 3. Its effects are made when it prepares or decides. Until then, fields can expire, which raises
 //!    the versions of their hashes.
-//! 4. At that point, it ends the transactions that have listed those keys. They could otherwise list
-//!    another group after the flush.
+//! 4. At that point, it ends the transactions that have listed those keys. They could otherwise
+//!    list another group after the flush.
 
 use std::sync::Arc;
 

@@ -240,6 +240,7 @@ async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) -> Vec<UnitResult> {
         receipt: None,
         group: None,
         is_routed: false,
+        order: None,
         consistency: Consistency::Linearizable,
         deadline: Deadline::sliding(request_timeout()).soft(),
     };

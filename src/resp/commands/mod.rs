@@ -21,7 +21,7 @@ mod server;
 mod units;
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -76,6 +76,8 @@ pub(super) struct Client {
     subscriber: Arc<Subscriber>,
     /// See [`Origin::published`](crate::backend::Origin::published).
     published: Mutex<Predecessors>,
+    /// See [`Origin::order`](crate::backend::Origin::order).
+    units_by_runs: AtomicUsize,
     /// Whether [`Deliveries`] has pops of this client whose replies are not sent yet.
     has_unsent_pops: AtomicBool,
     /// Whether [`Deliveries`] may have pops of this client whose replies are sent.
@@ -122,6 +124,7 @@ impl Client {
             changes: Vec::new(),
             about: ClientInfo::new(id, endpoint, may_be_silent),
             published: Mutex::default(),
+            units_by_runs: AtomicUsize::new(0),
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,
@@ -181,7 +184,6 @@ impl Client {
         node.is_isolated = server.is_isolated();
         // A Sentinel has no data to load.
         node.is_loading = server.is_loading() && !self.about.endpoint.is_sentinel;
-        node.has_several_shards = server.kv.has_several_groups();
         node.has_monitors = server.activity.has_monitors();
         self.describe_pause(node);
         node.is_subscribed = self.is_subscribed();

@@ -25,18 +25,22 @@ impl Client {
     /// reserved for them.
     pub(in crate::resp) async fn execute(
         &self,
-        Execution { units, consistency, is_routed }: Execution<'_>,
+        Execution { units, consistency, is_routed, is_ordered }: Execution<'_>,
     ) -> (Vec<Option<UnitResult>>, Reservation) {
         if !is_routed {
             self.has_used_other_shards.store(true, Relaxed);
         }
 
+        // As in Redis Cluster, a cluster port orders only the commands of one shard.
+        let is_ordered =
+            is_ordered && self.shard.is_none() && consistency == Consistency::Linearizable;
         let tracked = self.track_write(units);
         let origin = Origin {
             client: &self.sender,
             published: &self.published,
             receipt: tracked.as_ref().map(|write| &write.receipt),
             is_routed,
+            order: is_ordered.then_some(&self.units_by_runs),
             group: self.shard.as_ref().map(|shard| shard.group),
             consistency,
             deadline: self.deadline,
@@ -94,7 +98,7 @@ impl Client {
         (executed, reserved.unwrap_or_default())
     }
 
-    /// Executes units whose replies are short.
+    /// Executes units whose replies are short. Those of different groups keep no order.
     ///
     /// # Errors
     /// The first error reply.
@@ -108,8 +112,9 @@ impl Client {
                     let missing = results[next..].iter().take_while(|result| result.is_none());
                     let units = &units[next..next + missing.count()];
                     let consistency = Consistency::Linearizable;
-                    let (executed, _) =
-                        self.execute(Execution { units, consistency, is_routed: false }).await;
+                    let execution =
+                        Execution { units, consistency, is_routed: false, is_ordered: false };
+                    let (executed, _) = self.execute(execution).await;
                     results.splice(next..next + executed.len(), executed);
                 }
                 Some(Ok(Reply::Error(text))) => return Err(CommandError::Refused(text.clone())),

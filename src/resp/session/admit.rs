@@ -348,7 +348,7 @@ impl Session {
             (Run::Session, "exec") => return Ok(self.exec()),
             (Run::Session, "watch") => return Ok((self.watch(args)?, None)),
             // Earlier commands carry their database, so they need not execute first.
-            (Run::Session, "select") if !node.has_several_shards => {
+            (Run::Session, "select") => {
                 return Ok((Source::Known(self.select(args)), None));
             }
             (Run::Script, _) => script.expect("the script was looked up")?,
@@ -366,7 +366,7 @@ impl Session {
         }
 
         // A subscriber's `PING` marks a position among its messages, so it stays a barrier.
-        if is_independent(command, args) && !node.is_subscribed && !node.has_several_shards {
+        if is_independent(command, args) && !node.is_subscribed {
             let request = Request::Command(command, args.clone(), Position::Alone);
             return Ok((Source::request(request), None));
         }

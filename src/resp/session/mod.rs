@@ -144,8 +144,6 @@ pub(super) struct NodeView {
     pub(super) is_loading: bool,
     /// Whether the connection will be closed after its current pipeline.
     pub(super) is_draining: bool,
-    /// Whether units may execute in parallel, so that only a barrier keeps them in order.
-    pub(super) has_several_shards: bool,
     pub(super) commands: CommandSet,
     pub(super) is_cluster_port: bool,
     /// The replica of a cluster port.
@@ -229,6 +227,8 @@ pub(super) struct Execution<'a> {
     pub(super) consistency: Consistency,
     /// See [`Origin::is_routed`](crate::backend::Origin::is_routed).
     pub(super) is_routed: bool,
+    /// Whether the units are the commands of a client, which expects them to keep their order.
+    pub(super) is_ordered: bool,
 }
 
 /// What the admission of a command waits for. Earlier commands may not have executed yet.

@@ -192,6 +192,7 @@ impl Session {
             units: self.replies.unexecuted(),
             consistency: if may_be_stale { Consistency::Stale } else { Consistency::Linearizable },
             is_routed: !self.redirects.has_foreign_slots,
+            is_ordered: true,
         }
     }
 

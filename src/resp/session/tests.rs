@@ -433,17 +433,3 @@ fn a_failed_command_without_a_barrier_leaves_a_later_transaction_alone() {
     assert_eq!(run.replies(), "UNAVAILABLE ok ok");
     assert!(run.session.queue.is_some_and(|queue| queue.failure.is_none()));
 }
-
-#[test]
-fn with_several_shards_ping_and_select_keep_writes_in_order() {
-    for between in ["ping", "select 1"] {
-        let pipeline = ["set k 0", between, "set j 2"].map(argv);
-        let mut run = Run::new(&[], None, true);
-        run.commands = &pipeline;
-        run.writes = vec![None; pipeline.len()];
-        run.node.has_several_shards = true;
-
-        run.send(0, pipeline.len());
-        assert_eq!((run.replies().as_str(), run.units_max), ("ok ok ok", 1), "{between}");
-    }
-}

@@ -1,5 +1,6 @@
 //! A whole database as one register, which must be linearizable. A write sets all its keys to one
-//! number, a flush deletes the register, and a read gets any one of the keys, or all of them.
+//! number, a flush or a `DEL` deletes the register, and a read gets any one of the keys, or all of
+//! them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -52,7 +53,11 @@ impl Flushes {
                 let sets = keys.map(|key| format!("SET {key} {number}"));
                 (Action::Write, Value::Number(number), sets.collect())
             }
-            20..40 => (Action::Delete, Value::Number(0), vec!["FLUSHDB".into()]),
+            20..33 => (Action::Delete, Value::Number(0), vec!["FLUSHDB".into()]),
+            33..40 => {
+                let delete = format!("DEL {}", keys.collect::<Vec<_>>().join(" "));
+                (Action::Delete, Value::Number(0), vec![delete])
+            }
             40..55 => (Action::Read, Value::None, keys.map(|key| format!("GET {key}")).collect()),
             _ => (Action::Read, Value::None, vec![format!("GET flushed-{}", below(KEYS))]),
         };

@@ -11,6 +11,7 @@
 //! messages  published messages, which keep the order of their connection
 //! counters  a pipeline that reads and deletes them loses no increment
 //! flushes   a database whose keys are written and flushed together
+//! pipelines counters whose commands keep the order of their connection
 //! time      TIME in scripts
 //! backlog   collections that are larger than a chunk
 //! ```
@@ -22,6 +23,7 @@ mod flushes;
 mod jobs;
 mod lists;
 mod messages;
+mod pipelines;
 mod queues;
 mod redelivery;
 mod request;
@@ -47,6 +49,7 @@ use crate::sim::redis::flushes::Flushes;
 use crate::sim::redis::jobs::Jobs;
 use crate::sim::redis::lists::Lists;
 use crate::sim::redis::messages::Messages;
+use crate::sim::redis::pipelines::Pipelines;
 use crate::sim::redis::queues::Queues;
 use crate::sim::redis::redelivery::Redelivery;
 use crate::sim::redis::request::{Method, SimOutcome};
@@ -72,6 +75,7 @@ const LARGE_REPLY_BYTES: usize = 300_000;
 pub(in crate::sim) struct RedisClients {
     shared: ClientContext,
     flushes: Flushes,
+    pipelines: Pipelines,
     jobs: Jobs,
     lists: Lists,
     messages: Messages,
@@ -98,6 +102,7 @@ impl RedisClients {
         Arc::new(Self {
             shared: ClientContext::new(net, coordinators, config),
             flushes: Flushes::default(),
+            pipelines: Pipelines::default(),
             jobs: Jobs::default(),
             lists: Lists::default(),
             messages: Messages::default(),
@@ -129,7 +134,9 @@ impl RedisClients {
             let queues = join(OptionFuture::from(workers), OptionFuture::from(jobs));
             let counters = counters::run(&self.shared, &self.is_ending);
             let flushes = self.flushes.run(&self.shared, &self.is_ending);
-            tokio::join!(biased; clients, messages, self.read_slowly(), queues, counters, flushes);
+            let pipelines = self.pipelines.run(&self.shared, &self.is_ending);
+            let slow = self.read_slowly();
+            tokio::join!(biased; clients, messages, slow, queues, counters, flushes, pipelines);
 
             while !self.may_read_all.load(Ordering::SeqCst) {
                 sleep(Duration::from_millis(PAUSE_MS_MAX as u64)).await;
@@ -229,6 +236,7 @@ impl RedisClients {
             seen,
             units,
             self.flushes.violations(),
+            self.pipelines.violations(),
             self.messages.violations(),
             self.lists.violations(),
             self.queues.violations(),

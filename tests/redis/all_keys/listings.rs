@@ -35,8 +35,8 @@ const JOBS_PER_PAGE: usize = 40;
 /// Redis needs about a hundred.
 const PAGES_MAX: usize = 1000;
 
-/// Scans a database whose jobs are replaced by newer ones after each page. The other keys lie before
-/// and behind the jobs, and are overwritten all the time.
+/// Scans a database whose jobs are replaced by newer ones after each page. The other keys lie
+/// before and behind the jobs, and are overwritten all the time.
 fn scan_beside_a_writer(url: &str, mut page: impl FnMut(u64) -> (u64, Vec<String>)) {
     let job = |number: usize| format!("job:{number:08}");
     let lasting: BTreeSet<String> =

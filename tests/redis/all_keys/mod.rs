@@ -34,7 +34,7 @@ fn fill(url: &str, database: u8, count: usize) {
 
 /// Repeats `probe` on another thread while `work` runs, and once more afterwards. Returns the
 /// results of `probe`.
-fn during<T: Send>(work: impl FnOnce(), mut probe: impl FnMut() -> T + Send) -> Vec<T> {
+pub(crate) fn during<T: Send>(work: impl FnOnce(), mut probe: impl FnMut() -> T + Send) -> Vec<T> {
     /// Also stops the thread if `work` panics.
     struct SetOnDrop<'a>(&'a AtomicBool);
     impl Drop for SetOnDrop<'_> {

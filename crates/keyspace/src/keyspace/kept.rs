@@ -54,7 +54,10 @@ impl Keyspace<'_> {
     pub fn keep(&mut self, pop: &KeptPop<'_>) -> Result<Key> {
         // Two groups may have used the same microsecond for a list that has moved.
         let random = u32::try_from(self.random(u32::MAX as usize)).unwrap_or_default();
-        let kept = names::kept(self.base.token_of(&pop.key), self.context.now_us, random);
+        // The pops of a cross-shard transaction share their microsecond, but must keep their order.
+        let earlier = u16::try_from(self.writes().effects().len()).unwrap_or(u16::MAX);
+        let serial = u64::from(earlier) << u32::BITS | u64::from(random);
+        let kept = names::kept(self.base.token_of(&pop.key), self.context.now_us, serial);
         self.stage_value(&kept, pop.value(), Expiry::NEVER).map(|()| kept)
     }
 

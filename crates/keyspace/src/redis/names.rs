@@ -171,8 +171,8 @@ pub fn staging(token: u64, id: u128) -> Key {
 ///
 /// # Panics
 /// Never: it is short.
-pub fn kept(token: u64, time_us: u64, random: u32) -> Key {
-    Key::new(format!("{STAGING}{token:016x}{KEPT}{time_us:016x}{random:012x}"))
+pub fn kept(token: u64, time_us: u64, serial: u64) -> Key {
+    Key::new(format!("{STAGING}{token:016x}{KEPT}{time_us:016x}{serial:012x}"))
         .expect("a short text is a key")
 }
 

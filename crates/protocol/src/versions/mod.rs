@@ -45,6 +45,8 @@ pub const NEWEST: u8 = 7;
 
 /// From this level on, flushes are transactions, and groups list keys in the ways of version 7.
 pub const ATOMIC_FLUSHES: u8 = 7;
+/// From this level on, a transaction keeps its pops for redelivery, and can begin with a trial.
+pub const ORDERED_PIPELINES: u8 = 7;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

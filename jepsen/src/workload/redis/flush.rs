@@ -1,6 +1,7 @@
 //! The whole database as one register. A write sets all of its [`KEYS`] to one number, a flush
-//! deletes the register, and a read gets any one of those keys, or all of them. If a flush were not
-//! atomic, a client could find one key absent, and another one still there afterwards.
+//! or a `DEL` deletes the register, and a read gets any one of those keys, or all of them. If a
+//! flush were not atomic, a client could find one key absent, and another one still there
+//! afterwards.
 
 use std::iter;
 
@@ -27,14 +28,15 @@ pub(in crate::workload) async fn step(actor: &mut Actor) -> bool {
             let set = cmd("MSET").arg(&KEYS.map(|key| (key, number))).take();
             write(actor, Action::Write, number, set).await
         }
-        draw @ 15..25 => {
-            if draw == 15 {
+        15..18 => write(actor, Action::Delete, 0, cmd("DEL").arg(&KEYS).take()).await,
+        draw @ 18..28 => {
+            if draw == 18 {
                 pad(actor).await;
             }
             let flush = cmd(if draw % 2 == 0 { "FLUSHDB" } else { "FLUSHALL" });
             write(actor, Action::Delete, 0, flush).await
         }
-        25..40 => read(actor, Action::Read).await,
+        28..40 => read(actor, Action::Read).await,
         _ => {
             let key = actor.rng.random_range(0..KEYS.len());
             read_keys(actor, Action::Read, &KEYS[key..=key]).await

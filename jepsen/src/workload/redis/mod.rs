@@ -5,11 +5,13 @@
 //! version of a list is its length, and an account counts its writes. That is why these clients
 //! share no keys with HTTP clients.
 //!
-//! The workloads [`search`] and [`flush`] have only Redis clients, and need no versions.
+//! The workloads [`search`], [`flush`] and [`pipelines`] have only Redis clients, and need no
+//! versions.
 
 mod bank;
 pub(super) mod flush;
 mod lists;
+pub(super) mod pipelines;
 pub(super) mod search;
 
 use std::sync::Arc;

@@ -8,6 +8,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use keyspace::redis::error::Abort;
 use sagedb_rpc::within;
 use sagedb_scripts::{MEMORY_MAX, SMALL_MEMORY_MAX};
 use sagedb_types::deadline::Deadline;
@@ -33,9 +34,9 @@ impl TxnMemoryPool {
         Self(Arc::new(Semaphore::new(reservations)))
     }
 
-    /// The memory of a new transaction.
-    pub(super) fn small(&self) -> TxnMemory {
-        TxnMemory { pool: Arc::clone(&self.0), is_large: false, reservation: None }
+    /// The memory of a new transaction. Unless it `may_grow`, it fails if it needs more.
+    pub(super) fn small(&self, may_grow: bool) -> TxnMemory {
+        TxnMemory { pool: Arc::clone(&self.0), is_large: false, may_grow, reservation: None }
     }
 }
 
@@ -44,6 +45,7 @@ pub(super) struct TxnMemory {
     pool: Arc<Semaphore>,
     /// Whether attempts need a reservation.
     is_large: bool,
+    may_grow: bool,
     reservation: Option<OwnedSemaphorePermit>,
 }
 
@@ -71,6 +73,10 @@ impl TxnMemory {
     pub(super) fn hold(&mut self, bytes: usize) -> Result<(), TxnStop> {
         if bytes <= SMALL_MEMORY_MAX || self.reservation.is_some() {
             return Ok(());
+        }
+
+        if !self.may_grow {
+            return Err(TxnStop::Aborted(Abort::ReplyLimit));
         }
 
         // The attempt holds locks, so it must not wait for a reservation.

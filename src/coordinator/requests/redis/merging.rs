@@ -25,7 +25,7 @@ use keyspace::command::Access;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
-use sagedb_base::limits::WRITE_BYTES_MAX;
+use sagedb_base::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
 use sagedb_base::presence::{
     self, ClientLeft, DRAIN_INTERVAL, DeferredCheck, GAP_MIN, Presence, Verdict,
 };
@@ -43,14 +43,27 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::requests::redis::failure;
 use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::redis::pushes::UnitIndex;
+use crate::coordinator::requests::redis::{failure, split};
 use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop};
 
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;
+
+/// After this many attempts, units that only need their order go run by run.
+const ORDER_ATTEMPTS_MAX: usize = 4;
+
+/// Why units need a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    /// Each of them uses keys of several groups.
+    Atomicity,
+    /// It is the fastest way to [keep their order](super::ordering). If it fails without an effect,
+    /// they get no replies, and their connection sends them in another way.
+    Order,
+}
 
 /// The replies to the first units of a connection, and the entry that has decided them.
 type TxnReplies = (Vec<UnitResult>, Option<LogPosition>);
@@ -62,8 +75,11 @@ struct TxnWaiter {
     /// `None` for reads, and for the node's own writes.
     presence: Option<Arc<Presence>>,
     units: Vec<Unit>,
+    purpose: Purpose,
     /// Their declared keys.
     keys: BTreeSet<Key>,
+    /// Whether another transaction of this coordinator had one of those at first.
+    is_contended: bool,
     deadline: Deadline,
     queued_at: Instant,
     /// The most units of a transaction with this waiter. Failures lower it.
@@ -74,8 +90,8 @@ struct TxnWaiter {
 }
 
 impl TxnWaiter {
-    /// Whether both have the same rights, and a similar size. On a thin link, a small write would
-    /// share the time in transit of a large one, and its client would time out.
+    /// Whether both have the same rights, and a similar size. On a thin link, a small
+    /// write would share the time in transit of a large one, and its client would time out.
     fn may_merge_with(&self, other: &Self) -> bool {
         self.client == other.client && self.is_large() == other.is_large()
     }
@@ -86,6 +102,10 @@ impl TxnWaiter {
 
     fn has_timed_out(&self) -> bool {
         self.presence.as_ref().is_some_and(Presence::has_timed_out)
+    }
+
+    fn only_needs_order(&self) -> bool {
+        self.purpose == Purpose::Order
     }
 
     /// Answers all units with an error, without executing them.
@@ -126,6 +146,7 @@ impl MergeQueue {
     fn take_ready(&mut self, ready: &mut Vec<Merged>) {
         // The keys of the waiters that stay in the queue.
         let mut blocked = BTreeSet::new();
+        let running = ready.len();
         for waiter in mem::take(&mut self.waiters) {
             if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
                 let late = Error::unavailable("other transactions have kept the keys for too long");
@@ -150,7 +171,9 @@ impl MergeQueue {
             } else if busy_keys().next().is_none() {
                 Some(ready.len())
             } else {
-                ready.iter().position(accepts)
+                // A later step could overtake a waiting write, which a plain command must not.
+                let first = if waiter.only_needs_order() { running } else { 0 };
+                ready[first..].iter().position(accepts).map(|index| first + index)
             };
             let Some(index) = index else {
                 blocked.extend(waiter.keys.iter().cloned());
@@ -196,17 +219,19 @@ impl Merger {
         Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue: Mutex::default(), memory })
     }
 
-    /// Executes the first units, at least one, in a cross-shard transaction.
+    /// Executes the first units in a cross-shard transaction: at least one, or see
+    /// [`Purpose::Order`].
     pub(super) async fn execute(
         self: &Arc<Self>,
         client: &Arc<RedisClient>,
         units: Vec<Unit>,
+        purpose: Purpose,
         deadline: Deadline,
     ) -> TxnReplies {
         let (sender, mut replies) = oneshot::channel();
         let keys = units
             .iter()
-            .flat_map(Unit::keys)
+            .flat_map(declared_keys)
             .filter(|key| client.may_lock(key))
             .collect::<BTreeSet<_>>();
         let count = units.len();
@@ -219,10 +244,12 @@ impl Merger {
                 client: Arc::clone(client),
                 presence: if only_reads { None } else { presence::current() },
                 units,
+                purpose,
                 keys,
+                is_contended: is_blocked,
                 deadline,
                 queued_at: host::now(),
-                units_max: UNITS_MAX,
+                units_max: if purpose == Purpose::Order { PIPELINE_UNITS_MAX } else { UNITS_MAX },
                 is_stepwise: false,
                 sender,
             });
@@ -279,11 +306,15 @@ impl Merger {
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
+            Err(_) if waiters.iter().all(TxnWaiter::only_needs_order) => (Vec::new(), None),
             Err(stop) if units().count() == 1 && !diagnosis.was_shared => {
                 (vec![failed(stop)], None)
             }
             Err(stop) => {
                 split_failed(&mut waiters, &stop, diagnosis.suspect);
+                for waiter in waiters.extract_if(.., |waiter| waiter.only_needs_order()) {
+                    waiter.sender.send((Vec::new(), None)).ok();
+                }
                 self.queue.lock().put_back(&mut waiters, 0);
                 return;
             }
@@ -312,29 +343,41 @@ impl Merger {
         let client = Arc::clone(&first.client);
         let deadline = first.deadline;
         let is_delayed = host::now() >= first.queued_at + GAP_MIN;
+        let is_for_order = merged.0.iter().all(TxnWaiter::only_needs_order);
+        let has_plain_units = merged.0.iter().any(TxnWaiter::only_needs_order);
+        let is_contended = merged.0.iter().any(|waiter| waiter.is_contended);
 
         let mut needs_threads = false;
-        let mut memory = self.memory.small();
+        let mut memory = self.memory.small(!is_for_order);
         let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
-        let mut is_first = true;
 
-        while let Some(is_stepwise) = merged.0.first().map(|first| first.is_stepwise) {
+        for attempt in 0.. {
+            let Some(is_stepwise) = merged.0.first().map(|first| first.is_stepwise) else { break };
+            if is_for_order && attempt == ORDER_ATTEMPTS_MAX {
+                break;
+            }
+            let is_first = attempt == 0;
             memory.reserve(deadline).await?;
             let mut transaction = attempts.begin().await?;
             let group = transaction.id.decides.0;
 
+            transaction.follows_waiting_writes = has_plain_units;
+            if is_first && !is_contended {
+                transaction.allow_trial();
+            }
+
             // Take more waiters only while all groups have leaders. A new waiter may need another
             // group, and all others would have to wait for that group, too.
-            let is_open =
-                is_first && transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            let have_leaders = transaction.ring.groups.iter().all(|group| group.leader().is_some());
+            let is_open = is_first && have_leaders;
             let locks_first = merged.0.len() > 1 && (is_delayed || !is_first);
-            is_first = false;
 
             // Execute the waiters' units, then those of waiters that have joined meanwhile.
             let mut program =
                 Program::new(&mut transaction, &client, &mut needs_threads, &mut memory);
             program.is_stepwise = is_stepwise;
+            program.has_small_replies = is_for_order;
             let mut checks = Vec::new();
             let executed = async {
                 let mut replies = Vec::new();
@@ -407,6 +450,18 @@ impl Merger {
         }
         Ok((Vec::new(), None))
     }
+}
+
+/// The keys that a transaction locks up front for a unit. A pop may not need its later keys, whose
+/// groups may be down.
+fn declared_keys(unit: &Unit) -> Vec<Key> {
+    let mut keys = unit.keys();
+    if let Unit::Call(call) | Unit::Pop(call) = unit
+        && split::pops_first(call)
+    {
+        keys.truncate(1);
+    }
+    keys
 }
 
 /// Limits how the waiters of a failed transaction merge again. A unit that fails on its own costs

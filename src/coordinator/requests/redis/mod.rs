@@ -5,15 +5,17 @@
 //! replica in this process can serve them. Any other unit becomes a cross-shard transaction:
 //!
 //! ```text
-//! read_only  reads strings without locks, if that is all the transaction does
+//! reads      needs no locks if it only reads, and its keys don't change meanwhile
 //! merging    commits transactions that wait for the same keys together
 //! pushes     finds those that must wait until a blocked client is served
 //! program    sends each command of a transaction to its data, under locks
 //! memory     admits the transactions that need much of it
-//! split      a command with keys in several groups, as several commands with one key
+//! split      a command with keys in several groups, as a command for each of them
 //! gather     or such a command on copies of its keys
 //! listing    the keys that such commands have listed
 //! ```
+//!
+//! At a main port, a connection's units take effect in their order ([`ordering`]).
 //!
 //! A blocking command that has found nothing waits at its leader ([`parking`]).
 
@@ -22,10 +24,11 @@ mod listing;
 mod memory;
 mod merging;
 mod multiplexing;
+mod ordering;
 mod parking;
 mod program;
 mod pushes;
-mod read_only;
+mod reads;
 mod split;
 mod summaries;
 
@@ -44,26 +47,33 @@ use sagedb_base::limits::{
     PIPELINE_UNITS_MAX, REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX, WATCH_SILENCE_MAX,
     WRITE_BYTES_MAX,
 };
+use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::output::PipelineReply;
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
+use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::Span;
 
 use crate::backend::{Origin, ParkOutcome, Parking};
 use crate::coordinator::dispatch::Dispatcher;
-use crate::coordinator::requests::redis::merging::Merger;
+use crate::coordinator::requests::redis::merging::{Merger, Purpose};
 use crate::coordinator::requests::redis::multiplexing::{Multiplexer, alone};
 use crate::coordinator::requests::redis::parking::Parker;
 use crate::coordinator::requests::redis::split::{ReplyMerge, Split};
+use crate::coordinator::requests::transaction::await_leaders;
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// The size limit for the units of one request, in bytes.
 const REQUEST_BYTES: usize = 1024 * 1024;
+
+/// How often a cross-shard read is validated before it takes locks.
+const VALIDATIONS_MAX: usize = 2;
 
 /// The replies to the first units; `None` for one that was not executed.
 type Replies = Vec<Option<UnitResult>>;
@@ -80,8 +90,8 @@ pub(crate) struct Router {
 struct Route {
     /// The group of all declared keys, and a key that routes to it; `None` for a cross-shard unit.
     group: Option<(GroupId, Key)>,
-    /// Whether the unit uses only those keys, and may overtake units of other groups. A published
-    /// message may not, because it may announce earlier writes.
+    /// Whether the unit uses only those keys, and publishes no message, which could announce
+    /// earlier writes.
     is_independent: bool,
 }
 
@@ -153,7 +163,12 @@ impl Router {
             return self.in_group(origin, (group, key), units).await;
         }
 
-        Box::pin(self.in_ring(&ring, origin, units)).await
+        match origin.order {
+            Some(by_runs) if !planted::bug(Bug::UnorderedPipelines) => {
+                Box::pin(self.in_order(&ring, origin, by_runs, units)).await
+            }
+            Some(_) | None => Box::pin(self.in_parallel(&ring, origin, units)).await,
+        }
     }
 
     /// Lets a blocking command wait at the leader of its keys, through failovers, until it finds
@@ -193,7 +208,12 @@ impl Router {
 
     /// Executes the first units that can go out at once: those of one group, independent ones of
     /// several groups, or cross-shard ones.
-    async fn in_ring(&self, ring: &RingSnapshot, origin: Origin<'_>, units: &[Unit]) -> Replies {
+    async fn in_parallel(
+        &self,
+        ring: &RingSnapshot,
+        origin: Origin<'_>,
+        units: &[Unit],
+    ) -> Replies {
         // Collect units by group, up to the first that is cross-shard or must keep its order.
         let mut groups: SmallMap<GroupId, (Key, Vec<usize>)> = SmallMap::new();
         let mut are_independent = true;
@@ -355,15 +375,9 @@ impl Router {
             // The leader has aborted the first unit. In some cases, another attempt can succeed.
             match abort {
                 Abort::UnknownScript if !has_texts => sent = with_scripts(origin, &units),
-                // Split a pop by key, or send it to its key's group. A cross-shard transaction
-                // would store no copy of the popped elements, so they could not be redelivered.
-                Abort::Foreign(key) if is_pop(units[0]) && !was_rerouted => {
+                // A pop from one list follows it, because only its group can keep the elements.
+                Abort::Foreign(key) if is_of_one_list(units[0]) && !was_rerouted => {
                     was_rerouted = true;
-                    if let Some(split) =
-                        split_without_transaction(units[0]).filter(|split| split.calls.len() > 1)
-                    {
-                        return vec![Some(Box::pin(self.key_by_key(origin, split)).await)];
-                    }
                     route = key;
                     sent = vec![units[0].clone()];
                 }
@@ -390,57 +404,100 @@ impl Router {
         origin: Origin<'_>,
         units: &[Unit],
     ) -> Replies {
-        if let Some(split) = split_without_transaction(&units[0]) {
+        let first = &units[0];
+        if origin.consistency != Consistency::Linearizable
+            && let Some(split) = split_call(ring, first).filter(|_| first.access() == Access::Read)
+        {
             return vec![Some(self.key_by_key(origin, split).await)];
         }
 
-        // Reads share their transaction with the writes that follow, so that no other client's
+        // A `MULTI` shares its transaction with the writes that follow, so that no other client's
         // write comes between them.
-        if units.iter().all(|unit| unit.access() == Access::Read) {
-            match Box::pin(read_only::execute(&self.dispatcher, origin, units)).await {
-                Ok(replies) if replies.is_empty() => {}
-                Ok(replies) => return replies.into_iter().map(Ok).map(Some).collect(),
-                Err(error) => return vec![Some(Err(error.into()))],
+        let is_read = |unit: &Unit| unit.access() == Access::Read;
+        if is_read(first) && (matches!(first, Unit::Call(_)) || units.iter().all(is_read)) {
+            for _ in 0..VALIDATIONS_MAX {
+                match Box::pin(self.read_validated(ring, origin, &units[..1])).await {
+                    Ok(replies) if replies.is_empty() => {}
+                    Ok(replies) => return replies.into_iter().map(Ok).map(Some).collect(),
+                    Err(error) => return vec![Some(Err(error))],
+                }
             }
         }
 
-        let atomic = units.iter().take(merging::UNITS_MAX);
-        let atomic = atomic.take_while(|unit| {
-            Self::route(ring, origin, unit).group.is_none()
-                && split_without_transaction(unit).is_none()
-                && !is_pop(unit)
-        });
-        // An invalid pop goes alone, to get its error.
-        self.transact(origin, &units[..atomic.count().max(1)], None).await
+        // Only the first unit may be a pop, because that may not need all its groups.
+        let shares =
+            |unit: &&Unit| Self::route(ring, origin, unit).group.is_none() && !is_pop(unit);
+        let count = units.iter().take(merging::UNITS_MAX).take_while(shares).count();
+        self.transact(origin, &units[..count.max(1)], None).await
     }
 
     /// Executes the first units in a cross-shard transaction. `foreign` is a key that one group has
     /// refused, and that the units may not declare.
     async fn transact(&self, origin: Origin<'_>, units: &[Unit], foreign: Option<&Key>) -> Replies {
-        // A cross-shard transaction would store no copy of popped elements for redelivery. So a
-        // valid pop is split by key, and never needs such a transaction.
         if let [unit @ Unit::Call(call), ..] = units
             && is_pop(unit)
         {
-            return vec![Some(match gather::without_keys(call) {
-                error @ Reply::Error(_) => Ok(error),
-                _ => Err(Error::unavailable("the list is moving to another shard").into()),
-            })];
+            if let error @ Reply::Error(_) = gather::without_keys(call) {
+                return vec![Some(Ok(error))];
+            }
+
+            // Until the cluster is finalized, a transaction would keep no copy for redelivery.
+            if let Ok(ring) = self.dispatcher.ring.active()
+                && ring.level() < ORDERED_PIPELINES
+            {
+                return vec![Some(
+                    match split_call(&ring, unit).filter(|split| split.calls.len() > 1) {
+                        Some(split) => Box::pin(self.key_by_key(origin, split)).await,
+                        None => {
+                            Err(Error::unavailable("the list is moving to another shard").into())
+                        }
+                    },
+                )];
+            }
         }
 
-        let sent = units.iter().map(|unit| with_predecessors(origin, unit)).collect();
-        let (replies, at) = self.merger.execute(origin.client, sent, origin.deadline).await;
-        record_position(origin, units, at);
+        let mut replies = self.merge(origin, units, Purpose::Atomicity).await;
+
+        // A pop waits here for the leaders of its later keys, without locks and outside the queue.
+        while let ([Unit::Call(call)], [Some(Err(CommandError::Unavailable(_)))]) =
+            (units, &replies[..])
+            && split::pops_first(call)
+            && let Ok(ring) = self.dispatcher.ring.active()
+        {
+            let groups: Vec<GroupId> =
+                units[0].keys().iter().map(|key| ring.owner(key).id).collect();
+            if !matches!(
+                await_leaders(&self.dispatcher, &ring, &groups, origin.deadline).await,
+                Ok(Some(_))
+            ) {
+                break;
+            }
+            replies = self.merge(origin, units, Purpose::Atomicity).await;
+        }
 
         for unit in units.iter().take(replies.len()).filter(|unit| unit.access() > Access::Read) {
             self.dispatcher
                 .requests
                 .count_cross_shard_write(foreign.into_iter().chain(&unit.keys()));
         }
+        replies
+    }
+
+    /// Queues units for a cross-shard transaction, and returns the replies to the first ones.
+    async fn merge(&self, origin: Origin<'_>, units: &[Unit], purpose: Purpose) -> Replies {
+        let mut sent: Vec<Unit> =
+            units.iter().map(|unit| with_predecessors(origin, unit)).collect();
+        for unit in &mut sent {
+            mark_pop(origin.client, unit);
+        }
+
+        let (replies, at) =
+            self.merger.execute(origin.client, sent, purpose, origin.deadline).await;
+        record_position(origin, units, at);
         replies.into_iter().map(Some).collect()
     }
 
-    /// Executes a command such as `MGET` as one command for each key, without a transaction.
+    /// Executes a stale read or a pop as several commands, which is not atomic.
     async fn key_by_key(&self, origin: Origin<'_>, split: Split) -> UnitResult {
         let Split { calls, merge } = split;
         let mut bytes = 0;
@@ -472,14 +529,18 @@ impl Router {
             next += replies[next..].iter().take_while(|reply| reply.is_some()).count();
         }
 
-        merge.apply(replies.into_iter().flatten().collect(), units[0].access())
+        merge.apply(replies.into_iter().flatten().collect())
     }
 }
 
-/// The commands that replace a command with several keys, if they need no transaction.
-fn split_without_transaction(unit: &Unit) -> Option<Split> {
-    let Unit::Call(call) = unit else { return None };
-    if call.is_atomic_per_key() { split::split(call) } else { None }
+/// The commands that replace a unit, if it is one such command.
+fn split_call(ring: &RingSnapshot, unit: &Unit) -> Option<Split> {
+    if let Unit::Call(call) = unit { split::split(ring, call) } else { None }
+}
+
+/// Whether a unit pops from one list, or settles its pops.
+fn is_of_one_list(unit: &Unit) -> bool {
+    is_pop(unit) && (unit.calls().is_empty() || unit.keys().len() == 1)
 }
 
 /// Whether a unit declares no keys, and one group has all keys of a span that it uses.

@@ -1,24 +1,29 @@
-//! Splits a multi-key command that spans groups into single-key commands, so that no value has to
-//! leave its group.
+//! Splits a multi-key command that spans groups into commands of one group each, so that no value
+//! has to leave its group.
 
 use bytes::Bytes;
-use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
+use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::redis::{Invocation, UnitResult};
+use sagedb_types::ids::GroupId;
 
 use crate::coordinator::requests::redis::gather;
+use crate::coordinator::ring_snapshot::RingSnapshot;
 
-/// The single-key commands that replace one multi-key command.
+/// The single-group commands that replace one multi-key command.
 pub(super) struct Split {
     pub(super) calls: Vec<Invocation>,
     pub(super) merge: ReplyMerge,
 }
 
-/// How the replies to the single-key commands are combined.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// How their replies are combined.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ReplyMerge {
     Sum,
+    /// Takes each element from the array of the command with this index.
+    Interleave(Vec<usize>),
     /// Joins arrays, or maps of streams.
     Concat,
     /// The first reply that is not nil. The later commands must not be executed.
@@ -28,7 +33,7 @@ pub(super) enum ReplyMerge {
 
 /// Splits a command, if it treats each key on its own and its arguments are valid. For example,
 /// `BLPOP a b 5` becomes `BLPOP a 5` and `BLPOP b 5`.
-pub(super) fn split(call: &Invocation) -> Option<Split> {
+pub(super) fn split(ring: &RingSnapshot, call: &Invocation) -> Option<Split> {
     let command = call.command().ok()?;
     let args = &call.args[..];
     let keys: Vec<&Bytes> = command.keys_of(args).collect();
@@ -39,8 +44,11 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
     };
 
     let (calls, merge) = match command.name {
-        "del" | "exists" | "touch" | "unlink" => (per_key(&args[..1], &[]), ReplyMerge::Sum),
-        "mget" => (per_key(&args[..1], &[]), ReplyMerge::Concat),
+        "del" | "exists" | "touch" | "unlink" => (per_group(ring, call)?.0, ReplyMerge::Sum),
+        "mget" => {
+            let (calls, indexes) = per_group(ring, call)?;
+            (calls, ReplyMerge::Interleave(indexes))
+        }
         "json.mget" => (per_key(&args[..1], &args[args.len() - 1..]), ReplyMerge::Concat),
         "mset" if args.len() % 2 == 1 => {
             (args[1..].chunks(2).map(|pair| call_of(&[&args[..1], pair])).collect(), ReplyMerge::Ok)
@@ -72,6 +80,34 @@ pub(super) fn split(call: &Invocation) -> Option<Split> {
     Some(Split { calls, merge })
 }
 
+/// Divides a command whose arguments are all keys among their groups. Also returns the index of
+/// each key's command.
+fn per_group(ring: &RingSnapshot, call: &Invocation) -> Option<(Vec<Invocation>, Vec<usize>)> {
+    let (name, keys) = call.args.split_first()?;
+    let mut shares: Vec<Vec<Bytes>> = Vec::new();
+    let mut index_of: SmallMap<GroupId, usize> = SmallMap::new();
+    let mut indexes = Vec::with_capacity(keys.len());
+    for key in keys {
+        let group = ring.owner(&names::key(call.database, key).ok()?).id;
+        let index = *index_of.entry(group).or_insert_with(|| {
+            shares.push(vec![name.clone()]);
+            shares.len() - 1
+        });
+        shares[index].push(key.clone());
+        indexes.push(index);
+    }
+
+    let calls = shares.into_iter().map(|args| Invocation::new(call.database, args.into()));
+    Some((calls.collect(), indexes))
+}
+
+/// Whether a command pops from the first of its keys that has an element.
+pub(super) fn pops_first(call: &Invocation) -> bool {
+    const NAMES: &[&str] =
+        &["blmpop", "blpop", "brpop", "bzmpop", "bzpopmax", "bzpopmin", "lmpop", "zmpop"];
+    call.args.command().is_some_and(|command| NAMES.contains(&command.name))
+}
+
 /// Whether an argument is `>`, or a stream id such as `5` or `5-1`.
 fn is_xreadgroup_id(id: &Bytes) -> bool {
     let Ok(id) = str::from_utf8(id) else { return false };
@@ -87,34 +123,27 @@ fn is_valid(call: &Invocation) -> bool {
 }
 
 impl ReplyMerge {
-    /// The reply to the whole command, which has this access.
-    pub(super) fn apply(self, results: Vec<UnitResult>, access: Access) -> UnitResult {
-        let mut replies = Vec::new();
-        let mut errors = Vec::new();
-        for result in results {
-            match result {
-                Ok(Reply::Error(text)) => errors.push(CommandError::Refused(text)),
-                Ok(reply) => replies.push(reply),
-                Err(error) => errors.push(error),
-            }
-        }
-
-        // `Unavailable` promises that nothing was executed, which must hold for all keys. So any
-        // other error takes precedence.
-        match errors.into_iter().min_by_key(|error| matches!(error, CommandError::Unavailable(_))) {
-            Some(error) if access > Access::Read && replies.contains(&Reply::Integer(1)) => {
-                let text = format!("command partially applied: {}", error.into_text());
-                Err(CommandError::OutcomeUnknown(text))
-            }
-            Some(error) => Err(error),
-            None => Ok(self.merge(replies)),
-        }
+    /// The reply to the whole command: the first error, if there is one.
+    pub(super) fn apply(self, results: Vec<UnitResult>) -> UnitResult {
+        let checked = results.into_iter().map(|result| match result? {
+            Reply::Error(text) => Err(CommandError::Refused(text)),
+            reply => Ok(reply),
+        });
+        checked.collect::<Result<_, _>>().map(|replies| self.merge(replies))
     }
 
     fn merge(self, mut replies: Vec<Reply>) -> Reply {
         match self {
             Self::Sum => {
-                Reply::count(replies.iter().filter(|reply| **reply == Reply::Integer(1)).count())
+                let count = |reply| if let Reply::Integer(count) = reply { count } else { 0 };
+                Reply::Integer(replies.into_iter().map(count).sum())
+            }
+            Self::Interleave(indexes) => {
+                let elements = |reply| if let Reply::Array(all) = reply { all } else { Vec::new() };
+                let mut arrays: Vec<_> =
+                    replies.into_iter().map(elements).map(Vec::into_iter).collect();
+                let next = |index: usize| arrays.get_mut(index)?.next();
+                Reply::Array(indexes.into_iter().filter_map(next).collect())
             }
             Self::First => replies.pop().unwrap_or(Reply::NilArray),
             Self::Ok => Reply::OK,

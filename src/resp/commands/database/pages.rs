@@ -109,8 +109,8 @@ impl Client {
         Ok(Some(ScanBudget::for_keys(usize::try_from(all).unwrap_or(usize::MAX))))
     }
 
-    /// About the first `count` keys after a position, but at least half as many, and whether more may
-    /// follow. The groups save where they have stopped, with this budget.
+    /// About the first `count` keys after a position, but at least half as many, and whether more
+    /// may follow. The groups save where they have stopped, with this budget.
     pub(super) async fn page(
         &self,
         pattern: &KeyPattern,

@@ -5,7 +5,7 @@
 //! results. Consecutive commands share a step if each needs only one group. A command with keys in
 //! several groups takes the first way that applies:
 //!
-//! 1. It is split into single-key commands, whose replies are merged, as for `MGET a b`.
+//! 1. It is split into commands of one group, whose replies are merged, as for `MGET a b`.
 //! 2. `LMOVE`, `SMOVE` and their relatives become a removal in one group and an addition in
 //!    another.
 //! 3. The coordinator fetches copies of the keys, executes the command on the copies, and sends the
@@ -29,6 +29,7 @@ use sagedb_base::limits::{
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
+use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_scripts::{AsyncScript, SMALL_MEMORY_MAX, ScriptEvent, out_of_memory};
 use sagedb_types::error::Error;
 use sagedb_types::host;
@@ -76,6 +77,8 @@ pub(super) struct Program<'a> {
     executed: usize,
     /// The unit that is executing.
     unit: UnitIndex,
+    /// Whether that unit is a [`Unit::Pop`], whose elements may have to be redelivered.
+    is_kept: bool,
     pushes: Pushes,
     /// What commands have listed at the current instant.
     listing: Listing,
@@ -83,6 +86,8 @@ pub(super) struct Program<'a> {
     pub(super) postponed: Option<UnitIndex>,
     /// Whether each unit gets steps of its own, so that a failure has a suspect.
     pub(super) is_stepwise: bool,
+    /// Whether a group must abort a step instead of returning large replies.
+    pub(super) has_small_replies: bool,
     /// The unit at which the attempt has failed, unless several units shared that step.
     pub(super) suspect: Option<UnitIndex>,
     /// The keys that were locked when the clients were checked.
@@ -113,10 +118,12 @@ impl<'a> Program<'a> {
             reply_bytes: 0,
             executed: 0,
             unit: 0,
+            is_kept: false,
             pushes: Pushes::default(),
             listing: Listing::default(),
             postponed: None,
             is_stepwise: false,
+            has_small_replies: false,
             suspect: None,
             checked_keys: BTreeSet::new(),
             needs_recheck: false,
@@ -204,7 +211,8 @@ impl<'a> Program<'a> {
             let (together, later) = units.split_at(1 + rest.iter().take_while(is_plain).count());
             let mut calls = Vec::new();
             for (index, unit) in (self.executed + replies.len()..).zip(together) {
-                calls.extend(unit.calls().iter().map(|call| (index, call)));
+                let is_kept = matches!(unit, Unit::Pop(_));
+                calls.extend(unit.calls().iter().map(|call| (index, call, is_kept)));
             }
 
             // Each unit takes the replies to its own commands.
@@ -235,23 +243,25 @@ impl<'a> Program<'a> {
         Ok(replies.iter().all(|reply| matches!(reply, Reply::Array(_))))
     }
 
-    /// Executes commands in order. Consecutive commands share a step if each needs only one group.
+    /// Executes commands in order, each with its unit and [`Program::is_kept`]. Consecutive
+    /// commands share a step if each needs only one group.
     async fn execute_calls(
         &mut self,
-        mut calls: &[(UnitIndex, &Invocation)],
+        mut calls: &[(UnitIndex, &Invocation, bool)],
     ) -> Result<Vec<Reply>, TxnStop> {
         let mut replies = Vec::with_capacity(calls.len());
-        while let Some(&(unit, first)) = calls.first() {
+        while let Some(&(unit, first, is_kept)) = calls.first() {
             let mut batch = Vec::new();
-            for &(unit, call) in calls {
+            for &(unit, call, is_kept) in calls {
                 if !self.is_in_one_group(call) {
                     break;
                 }
                 self.pushes.record(unit, call);
-                batch.push(Unit::Call(call.clone()));
+                batch.push(unit_of(call.clone(), is_kept));
             }
 
             self.unit = unit;
+            self.is_kept = is_kept;
             let mut more = match first.command().map(|command| command.run) {
                 Ok(Run::Script) => vec![self.execute_script(first).await?],
                 _ if batch.is_empty() => vec![self.execute_command(first).await?],
@@ -309,7 +319,7 @@ impl<'a> Program<'a> {
         }
 
         // The command may span groups. Copying its keys to the coordinator is the last resort.
-        if let Some(split) = split::split(call) {
+        if let Some(split) = split::split(&self.transaction.ring, call) {
             return self.execute_split(split).await;
         }
         match call.command().map(|command| command.name) {
@@ -382,7 +392,7 @@ impl<'a> Program<'a> {
         }
     }
 
-    /// Executes the single-key commands that replace one command, and merges their replies.
+    /// Executes the commands that replace one command, and merges their replies.
     async fn execute_split(&mut self, Split { calls, merge }: Split) -> Result<Reply, TxnStop> {
         let access = match calls.first().and_then(|call| call.command().ok()) {
             Some(command) => command.access,
@@ -392,7 +402,12 @@ impl<'a> Program<'a> {
         // A pop tries one key after the other, and must stop at the first element.
         if merge == ReplyMerge::First {
             for call in calls {
-                if let [reply] = &self.scatter_calls([call]).await?[..]
+                // The earlier keys must not stay locked while this group elects a leader.
+                let ring = &self.transaction.ring;
+                if call.first_key().is_some_and(|key| ring.owner(&key).leader().is_none()) {
+                    return Err(Error::unavailable("the shard of a key has no leader").into());
+                }
+                if let [reply] = &self.scatter(vec![unit_of(call, self.is_kept)]).await?[..]
                     && !reply.is_nil()
                 {
                     return Ok(reply.clone());
@@ -412,7 +427,7 @@ impl<'a> Program<'a> {
         } else {
             self.scatter_calls(calls).await?
         };
-        let merged = merge.apply(replies.into_iter().map(Ok).collect(), Access::Read);
+        let merged = merge.apply(replies.into_iter().map(Ok).collect());
         Ok(merged.unwrap_or_else(Reply::from))
     }
 
@@ -541,7 +556,9 @@ impl<'a> Program<'a> {
         let groups = self.by_group(units, Unit::keys);
 
         let mut replies = SmallMap::new();
-        for (group, result) in self.step(groups, RedisWork::Units, self.allows_oom).await? {
+        let is_small = self.has_small_replies && self.transaction.ring.level() >= ORDERED_PIPELINES;
+        let work = if is_small { RedisWork::SmallUnits } else { RedisWork::Units };
+        for (group, result) in self.step(groups, work, self.allows_oom).await? {
             if let WorkResult::Replies(own) = result {
                 replies.insert(group, own.into_iter());
             }
@@ -623,6 +640,10 @@ impl<'a> Program<'a> {
 
 /// The keys to lock in each group, and its share of some work.
 type ByGroup<T> = SmallMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
+
+fn unit_of(call: Invocation, is_kept: bool) -> Unit {
+    if is_kept { Unit::Pop(call) } else { Unit::Call(call) }
+}
 
 /// Another command in the database of `call`.
 fn derived_call(call: &Invocation, name: &'static str, args: &[&Bytes]) -> Invocation {
