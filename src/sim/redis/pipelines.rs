@@ -42,7 +42,7 @@ impl Pipelines {
     }
 
     async fn act(&self, client: &mut SimClient<'_>) {
-        let length = if percent(30) { 10 + below(8) } else { 1 + below(4) };
+        let length = if percent(30) { 6 + below(8) } else { 1 + below(4) };
         let write_percent = [0, 50, 100][below(3)];
         let commands: Vec<Command> = (0..length).map(|_| draw(percent(write_percent))).collect();
         let requests: Vec<_> = commands.iter().map(|command| encode(client, command)).collect();

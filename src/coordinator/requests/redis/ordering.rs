@@ -22,7 +22,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 
 /// Units share a transaction if their runs would wait for this many syncs. It takes three itself,
 /// shares no request with other clients, and makes each group depend on the deciding one.
-const TRANSACTION_SYNCS_MIN: usize = 8;
+const TRANSACTION_SYNCS_MIN: usize = 4;
 /// Reads are validated if they have this many runs, because that takes two rounds itself.
 const VALIDATED_RUNS_MIN: usize = 3;
 /// If fewer than one in this many units succeed together, the others go run by run.
