@@ -171,17 +171,21 @@ impl Job {
         match self {
             Self::Write(write, _) => write.clients(),
             Self::FirstAttempt(pipeline, _) => pipeline.connections.into(),
-            Self::Action(Action::EndTxnAfter(TxnStep::Forget { .. }, _))
-            | Self::Resume
-            | Self::Gone(_)
-            | Self::Serve
-            | Self::Evict(_) => 0,
+            Self::Action(_) if self.is_deferrable() => 0,
+            Self::Resume | Self::Gone(_) | Self::Serve | Self::Evict(_) => 0,
             Self::Step(_)
             | Self::CrossShard(_)
             | Self::Park(_)
             | Self::Cancel(_)
             | Self::Action(_) => 1,
         }
+    }
+
+    /// Whether the job only completes a transaction whose client has its reply. Its locks end as
+    /// soon as it executes, so only readers of its keys wait for its entry.
+    pub(crate) fn is_deferrable(&self) -> bool {
+        let Self::Action(action) = self else { return false };
+        matches!(action.txn_step(), Some(TxnStep::Finish { .. } | TxnStep::Forget { .. }))
     }
 
     /// Whether the job is a client's new work for this group, to which backpressure applies.
@@ -577,6 +581,11 @@ impl Executor {
     pub(crate) fn take_long_results(&mut self, batch: &Batch) -> Vec<(SessionWriteId, Applied)> {
         let results = &mut self.batches.long_results;
         results.extract_if(.., |(_, applied)| applied.index == batch.index).collect()
+    }
+
+    /// Whether a transaction has executed a step here, and has yet to prepare or decide.
+    pub(crate) fn has_subtxns(&self) -> bool {
+        self.subtxns.locked().next().is_some()
     }
 
     /// Whether a transaction has locked a key, in memory or in the log.

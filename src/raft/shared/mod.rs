@@ -1,10 +1,8 @@
 //! Components of a replica that several of its tasks share.
 
-pub(crate) mod batch_window;
 pub(crate) mod change_feed;
 pub(crate) mod checkpoints;
 pub(crate) mod comparison;
-pub(crate) mod cpu_pressure;
 pub(crate) mod disk_reserve;
 pub(crate) mod fragmentation;
 pub(crate) mod group_time;

@@ -7,6 +7,8 @@
 //!
 //! Without [`start`], as in simulations, Raft runs on the runtime of its caller.
 
+pub mod batch_window;
+pub mod cpu_pressure;
 mod join;
 mod ticks;
 

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! reads      needs no locks if it only reads, and its keys don't change meanwhile
-//! merging    commits transactions that wait for the same keys together
+//! merging    lets the transactions of several clients share a commit
 //! pushes     finds those that must wait until a blocked client is served
 //! program    sends each command of a transaction to its data, under locks
 //! memory     admits the transactions that need much of it

@@ -66,14 +66,12 @@ impl Router {
             }
         }
 
-        let replies = match first_run(ring, origin, units) {
-            Some(((group, key), run)) => {
-                let mut replies = self.in_group(origin, (group, key), run).await;
-                refuse_after_timeout(ring, origin, group, units, &mut replies);
-                replies
-            }
+        let mut replies = match first_run(ring, origin, units) {
+            Some((route, run)) => self.in_group(origin, route, run).await,
             None => self.cross_shard(ring, origin, units).await,
         };
+        refuse_after_timeout(ring, origin, units, &mut replies);
+
         let answered = replies.iter().flatten().count();
         by_runs.store(by_runs.load(Relaxed).saturating_sub(answered), Relaxed);
         replies
@@ -124,31 +122,31 @@ fn first_run<'a>(
     Some(((group, key), &units[..=others.count()]))
 }
 
-/// If a run has waited for its group in vain, refuses the later units of that group. Otherwise each
-/// of their runs would wait as long, and hold up those of the other groups.
+/// If the first units have waited for a group in vain, refuses the later units of that group.
+/// Otherwise each of their runs would wait as long, and hold up those of the other groups.
 fn refuse_after_timeout(
     ring: &RingSnapshot,
     origin: Origin<'_>,
-    group: GroupId,
     units: &[Unit],
     replies: &mut Replies,
 ) {
-    let error = match replies.first() {
-        Some(Some(Err(unavailable @ CommandError::Unavailable(_)))) => unavailable.clone(),
-        Some(Some(Err(CommandError::OutcomeUnknown(_)))) => {
-            Error::unavailable("its shard has not answered an earlier command").into()
-        }
-        _ => return,
-    };
-
-    // The same errors can also come at once.
-    if origin.deadline.left() < REQUEST_TIMEOUT_DEFAULT / 2 {
-        let later = units[replies.len()..].iter().map(|unit| {
-            let (own, _) = Router::route(ring, origin, unit).group?;
-            (own == group).then(|| Err(error.clone()))
-        });
-        replies.extend(later);
+    if origin.deadline.left() >= REQUEST_TIMEOUT_DEFAULT / 2 {
+        return;
     }
+
+    let group_of = |unit| Router::route(ring, origin, unit).group.map(|(group, _)| group);
+    let has_failed = matches!(
+        replies.first(),
+        Some(Some(Err(CommandError::Unavailable(_) | CommandError::OutcomeUnknown(_))))
+    );
+    let failed = if has_failed { group_of(&units[0]) } else { None };
+
+    let later = units[replies.len()..].iter().map(|unit| {
+        let group = ring.group(group_of(unit)?)?;
+        let error = || Error::unavailable(format!("shard {} doesn't answer", group.name)).into();
+        (Some(group.id) == failed || group.outage().is_some()).then(|| Err(error()))
+    });
+    replies.extend(later);
 }
 
 /// The runs up to the first unit that a transaction would change or slow down, such as a script.

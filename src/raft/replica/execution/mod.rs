@@ -39,6 +39,8 @@ use openraft::type_config::TypeConfigExt;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
+use sagedb_base::runtime::batch_window::BatchWindow;
+use sagedb_base::runtime::cpu_pressure;
 use sagedb_protocol::command::{Action, Batch, Outcome};
 use sagedb_protocol::cross_shard::{Holder, StepReply};
 use sagedb_protocol::versions::OLDEST;
@@ -62,8 +64,6 @@ use crate::raft::replica::execution::parked::{ParkedJobs, PendingJob};
 use crate::raft::replica::proposals::{
     JobAnswer, JobQueues, QueuedJob, inline_limit, thread_limit,
 };
-use crate::raft::shared::batch_window::BatchWindow;
-use crate::raft::shared::cpu_pressure;
 use crate::raft::shared::mailboxes::{Letter, Mailboxes};
 use crate::store::apply::ApplyVerdict;
 use crate::store::threads::on_thread;
@@ -74,6 +74,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// After this much execution, a batch has amortized its fixed cost. It is proposed then, so that
 /// followers and clients work on it while the next jobs execute.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
+/// How long a batch of [deferrable](Job::is_deferrable) jobs may wait for another job.
+const DEFERRAL_MAX: Duration = Duration::from_millis(4);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
 /// The interval at which a new leader checks whether it has applied its first entry.
@@ -125,6 +127,8 @@ struct ExecutionTask {
     /// The jobs of the batches that are not proposed to Raft yet.
     waiters: VecDeque<BatchWaiter>,
     parked: ParkedJobs,
+    /// Whether all jobs of those batches are [deferrable](Job::is_deferrable).
+    may_defer: bool,
     /// Whether timeouts were checked since the parked jobs were last tried.
     must_retry_parked: bool,
     /// The ticket of the newest job.
@@ -159,6 +163,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         chain: new_chain(),
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),
+        may_defer: true,
         must_retry_parked: false,
         last_ticket: Ticket::default(),
         is_loaded: true,
@@ -256,6 +261,19 @@ impl ExecutionTask {
         &mut self,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
+        // The end of one transaction shares an entry with the next, if that is about to follow.
+        if self.may_defer
+            && !self.waiters.is_empty()
+            && (self.executor.has_subtxns() || is_saturated())
+        {
+            let now = tokio::time::Instant::now();
+            let until =
+                if let Phase::Batching { until } = self.phase { until } else { now + DEFERRAL_MAX };
+            if now < until {
+                return Ok(Phase::Batching { until });
+            }
+        }
+
         // The batch does not stay open while jobs are parked: they may be waiting for a transaction
         // in the batch.
         let may_wait = || self.parked.jobs.is_empty() && is_saturated();
@@ -472,7 +490,9 @@ impl ExecutionTask {
 
         // A job can pause the executor only if the job was logged.
         let pause = pause.filter(|_| matches!(executed, Executed::Logged(..)));
+        let waiters = self.waiters.len();
         self.answer(executed, job.clients(), sender);
+        self.may_defer &= job.is_deferrable() || self.waiters.len() == waiters;
         if let Some(pause) = pause {
             self.submit().await?;
             timeout(PAUSE_MAX + slow_disks::allowance(), pause).await.ok();
@@ -546,6 +566,7 @@ impl ExecutionTask {
         for Woken { id, poller, executed, bytes } in self.executor.take_woken() {
             let (sender, answer) = oneshot::channel();
             self.answer(executed, 1, sender);
+            self.may_defer = false;
 
             let replica = self.replica.clone();
             self.replica.spawn(async move {
@@ -674,6 +695,7 @@ impl ExecutionTask {
 
     /// Proposes all batches to Raft.
     async fn submit(&mut self) -> Result<(), Stopped> {
+        self.may_defer = true;
         for batch in self.executor.take_batches() {
             self.until_log_has_capacity().await;
 

@@ -28,7 +28,7 @@ const TIMEOUT_MAX: Duration = Duration::from_millis(30);
 const BACKOFF_BATCHES: u32 = 64;
 
 /// The recent number of concurrent writes.
-pub(crate) struct BatchWindow {
+pub struct BatchWindow {
     in_flight: Arc<AtomicUsize>,
     /// How long the last batch was in flight.
     latency: Arc<Mutex<Duration>>,
@@ -41,7 +41,7 @@ pub(crate) struct BatchWindow {
 }
 
 /// Guard that counts a number of requests as in flight.
-pub(crate) struct InFlight {
+pub struct InFlight {
     total: Arc<AtomicUsize>,
     requests: usize,
     since: Instant,
@@ -56,13 +56,13 @@ impl Drop for InFlight {
 }
 
 impl BatchWindow {
-    /// A window for entries of the log. It counts the requests in flight in `in_flight`.
-    pub(crate) fn new(in_flight: Arc<AtomicUsize>) -> Self {
+    /// A window that counts the requests in flight in `in_flight`.
+    pub fn new(in_flight: Arc<AtomicUsize>) -> Self {
         Self { in_flight, latency: Arc::default(), concurrent: 0, backoff: 0, end: None }
     }
 
     /// Counts requests as in flight.
-    pub(crate) fn track(&self, requests: usize) -> InFlight {
+    pub fn track(&self, requests: usize) -> InFlight {
         self.in_flight.fetch_add(requests, Ordering::Relaxed);
         InFlight {
             total: Arc::clone(&self.in_flight),
@@ -74,11 +74,7 @@ impl BatchWindow {
 
     /// Until when a batch with `size` requests should wait for more. After `None`, it must start.
     /// `may_wait` says whether the CPU is saturated, and nothing in the batch is urgent.
-    pub(crate) fn wait_until(
-        &mut self,
-        size: usize,
-        may_wait: impl FnOnce() -> bool,
-    ) -> Option<Instant> {
+    pub fn wait_until(&mut self, size: usize, may_wait: impl FnOnce() -> bool) -> Option<Instant> {
         let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
         self.concurrent = self.concurrent.max(size + in_flight);
         let enough = self.concurrent - self.concurrent / 4;

@@ -1,9 +1,10 @@
-//! Group commit for cross-shard transactions that contend for the same keys.
+//! Group commit for cross-shard transactions.
 //!
 //! A transaction holds its locks for up to three syncs, which would limit a hot key to a few
 //! hundred transactions per second. So this coordinator runs one transaction per key at a time, and
 //! the next one absorbs all units that queue up behind it until it commits. It ends earlier if a
-//! blocked client must be served in between ([`pushes`](super::pushes)).
+//! blocked client must be served in between ([`pushes`](super::pushes)). Units without a common key
+//! can share a transaction, too ([`queue`]).
 //!
 //! The queue drains only as long as units share commits. So no failure may end the merging, or a
 //! backlog would sustain itself (Bronson et al., "Metastable Failures", HotOS 2021):
@@ -16,7 +17,9 @@
 //! - After any other failure, the waiters return to the queue, [split](split_failed) into at most
 //!   three transactions. They keep their order.
 
-use std::collections::{BTreeSet, VecDeque};
+mod queue;
+
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,35 +28,41 @@ use keyspace::command::Access;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
 use parking_lot::Mutex;
-use sagedb_base::limits::{PIPELINE_UNITS_MAX, WRITE_BYTES_MAX};
+use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_base::presence::{
     self, ClientLeft, DRAIN_INTERVAL, DeferredCheck, GAP_MIN, Presence, Verdict,
 };
 use sagedb_base::runtime;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
-use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
 use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
+use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
-use sagedb_types::timeouts::progress::LARGE_BYTES;
+use sagedb_types::timeouts::distance;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::coordinator::dispatch::Dispatcher;
 use crate::coordinator::requests::redis::memory::TxnMemoryPool;
+use crate::coordinator::requests::redis::merging::queue::{MergeQueue, Merged, TxnWaiter};
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::redis::pushes::UnitIndex;
-use crate::coordinator::requests::redis::{failure, split};
+use crate::coordinator::requests::redis::{failure, gather, split};
 use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop};
 
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;
 
-/// After this many attempts, units that only need their order go run by run.
-const ORDER_ATTEMPTS_MAX: usize = 4;
+/// After this many attempts, strangers part, and units that only need their order go run by run.
+const OPTIONAL_ATTEMPTS_MAX: usize = 4;
+/// Strangers also part if their steps take this long, as when one of their keys stays locked.
+const STRANGERS_TIME_MAX: Duration = Duration::from_millis(250);
+/// Strangers with more keys make no trial, because some other transaction would have one of them.
+const TRIAL_KEYS_MAX: usize = 64;
 
 /// Why units need a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,136 +76,6 @@ pub(super) enum Purpose {
 
 /// The replies to the first units of a connection, and the entry that has decided them.
 type TxnReplies = (Vec<UnitResult>, Option<LogPosition>);
-
-/// The units of one connection, which wait for a transaction.
-#[derive(Debug)]
-struct TxnWaiter {
-    client: Arc<RedisClient>,
-    /// `None` for reads, and for the node's own writes.
-    presence: Option<Arc<Presence>>,
-    units: Vec<Unit>,
-    purpose: Purpose,
-    /// Their declared keys.
-    keys: BTreeSet<Key>,
-    /// Whether another transaction of this coordinator had one of those at first.
-    is_contended: bool,
-    deadline: Deadline,
-    queued_at: Instant,
-    /// The most units of a transaction with this waiter. Failures lower it.
-    units_max: usize,
-    /// [`Program::is_stepwise`] for a transaction that begins with this waiter.
-    is_stepwise: bool,
-    sender: oneshot::Sender<TxnReplies>,
-}
-
-impl TxnWaiter {
-    /// Whether both have the same rights, and a similar size. On a thin link, a small
-    /// write would share the time in transit of a large one, and its client would time out.
-    fn may_merge_with(&self, other: &Self) -> bool {
-        self.client == other.client && self.is_large() == other.is_large()
-    }
-
-    fn is_large(&self) -> bool {
-        self.units.iter().map(Unit::bytes).sum::<usize>() >= LARGE_BYTES
-    }
-
-    fn has_timed_out(&self) -> bool {
-        self.presence.as_ref().is_some_and(Presence::has_timed_out)
-    }
-
-    fn only_needs_order(&self) -> bool {
-        self.purpose == Purpose::Order
-    }
-
-    /// Answers all units with an error, without executing them.
-    fn refuse(self, why: Error) {
-        self.sender.send((vec![error(why); self.units.len()], None)).ok();
-    }
-}
-
-#[derive(Debug, Default)]
-struct MergeQueue {
-    waiters: VecDeque<TxnWaiter>,
-    /// The declared keys of the transactions that are running.
-    busy: BTreeSet<Key>,
-}
-
-/// The waiters of one transaction, and all their keys.
-type Merged = (Vec<TxnWaiter>, BTreeSet<Key>);
-
-impl MergeQueue {
-    /// Keeps only the first `kept` units of a transaction. Waiters without any of those return to
-    /// the front of the queue. A connection that gets only some replies sends the rest again.
-    fn put_back(&mut self, waiters: &mut Vec<TxnWaiter>, mut kept: usize) {
-        let mut postponed = VecDeque::from(mem::take(waiters));
-        while kept > 0
-            && let Some(mut waiter) = postponed.pop_front()
-        {
-            waiter.units.truncate(kept);
-            kept -= waiter.units.len();
-            waiters.push(waiter);
-        }
-
-        postponed.append(&mut self.waiters);
-        self.waiters = postponed;
-    }
-
-    /// Adds waiters to the running transactions in `ready`, and appends those that can start now.
-    /// No waiter overtakes one with the same key. Waiters that have timed out or left are refused.
-    fn take_ready(&mut self, ready: &mut Vec<Merged>) {
-        // The keys of the waiters that stay in the queue.
-        let mut blocked = BTreeSet::new();
-        let running = ready.len();
-        for waiter in mem::take(&mut self.waiters) {
-            if waiter.deadline.hard().has_passed() || waiter.sender.is_closed() {
-                let late = Error::unavailable("other transactions have kept the keys for too long");
-                waiter.refuse(late);
-                continue;
-            }
-
-            // A waiter can join a transaction that has all of the waiter's busy keys, runs with the
-            // same rights, and stays within the limits.
-            let busy_keys = || waiter.keys.iter().filter(|key| self.busy.contains(*key));
-            let accepts = |(others, keys): &Merged| {
-                let all = || others.iter().chain([&waiter]);
-                let units = || all().flat_map(|queued| &queued.units);
-                busy_keys().all(|key| keys.contains(key))
-                    && others.first().is_some_and(|first| first.may_merge_with(&waiter))
-                    && Some(units().count()) <= all().map(|queued| queued.units_max).min()
-                    && units().map(Unit::bytes).sum::<usize>() <= WRITE_BYTES_MAX
-            };
-
-            let index = if !waiter.keys.is_disjoint(&blocked) {
-                None
-            } else if busy_keys().next().is_none() {
-                Some(ready.len())
-            } else {
-                // A later step could overtake a waiting write, which a plain command must not.
-                let first = if waiter.only_needs_order() { running } else { 0 };
-                ready[first..].iter().position(accepts).map(|index| first + index)
-            };
-            let Some(index) = index else {
-                blocked.extend(waiter.keys.iter().cloned());
-                self.waiters.push_back(waiter);
-                continue;
-            };
-
-            // This takes a system call, so it is not repeated for the waiters that stay.
-            if waiter.has_timed_out() {
-                waiter.refuse(ClientLeft.into());
-                continue;
-            }
-
-            if index == ready.len() {
-                ready.push(Merged::default());
-            }
-            self.busy.extend(waiter.keys.iter().cloned());
-            let (waiters, keys) = &mut ready[index];
-            keys.extend(waiter.keys.iter().cloned());
-            waiters.push(waiter);
-        }
-    }
-}
 
 /// What is known about the cause if a transaction fails.
 struct Diagnosis {
@@ -216,7 +95,8 @@ pub(super) struct Merger {
 impl Merger {
     pub(super) fn new(dispatcher: &Arc<Dispatcher>, max_memory: Option<u64>) -> Arc<Self> {
         let memory = TxnMemoryPool::within(max_memory);
-        Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue: Mutex::default(), memory })
+        let queue = Mutex::new(MergeQueue::new());
+        Arc::new(Self { dispatcher: Arc::clone(dispatcher), queue, memory })
     }
 
     /// Executes the first units in a cross-shard transaction: at least one, or see
@@ -236,6 +116,8 @@ impl Merger {
             .collect::<BTreeSet<_>>();
         let count = units.len();
         let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
+        let groups = self.groups_for_strangers(&units, &keys);
+        let accepts_strangers = groups.is_some();
 
         {
             let mut queue = self.queue.lock();
@@ -243,9 +125,11 @@ impl Merger {
             queue.waiters.push_back(TxnWaiter {
                 client: Arc::clone(client),
                 presence: if only_reads { None } else { presence::current() },
+                bytes: units.iter().map(Unit::bytes).sum(),
                 units,
                 purpose,
                 keys,
+                groups,
                 is_contended: is_blocked,
                 deadline,
                 queued_at: host::now(),
@@ -255,7 +139,10 @@ impl Merger {
             });
             // A blocked waiter is picked up when a running transaction takes more units, or ends.
             if !is_blocked {
-                self.start(&mut queue, Vec::new());
+                let is_gathering = self.gather(&mut queue);
+                if !(is_gathering && accepts_strangers) {
+                    self.start(&mut queue, Vec::new(), is_gathering);
+                }
             }
         }
 
@@ -265,28 +152,74 @@ impl Merger {
             replies
         } else {
             // This refuses the units, unless their transaction has begun.
-            self.start(&mut self.queue.lock(), Vec::new());
+            self.advance(&mut self.queue.lock(), Vec::new());
             replies.await
         };
         replies.unwrap_or_else(stopped)
     }
 
+    /// The groups of some units, unless those could hold up strangers: with steps of their own, or
+    /// by waiting for a leader.
+    fn groups_for_strangers(
+        &self,
+        units: &[Unit],
+        keys: &BTreeSet<Key>,
+    ) -> Option<BTreeSet<GroupId>> {
+        let is_plain = |call: &Invocation| {
+            call.script.is_none() && !gather::has_hidden_keys(call) && !split::pops_first(call)
+        };
+        let watches = |unit: &Unit| matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty());
+        let are_plain =
+            units.iter().all(|unit| unit.calls().iter().all(is_plain) && !watches(unit));
+
+        let ring = self.dispatcher.ring.active().ok()?;
+        let have_leaders = ring.groups.iter().all(|group| group.leader().is_some());
+        (are_plain && have_leaders).then(|| keys.iter().map(|key| ring.owner(key).id).collect())
+    }
+
+    /// Whether waiters should wait for more strangers. A timer ends that wait.
+    fn gather(self: &Arc<Self>, queue: &mut MergeQueue) -> bool {
+        let Some(until) = queue.wait_until() else { return false };
+        if queue.timer.replace(until) != Some(until) {
+            let merger = Arc::clone(self);
+            runtime::spawn(async move {
+                sleep_until(until).await;
+                merger.advance(&mut merger.queue.lock(), Vec::new());
+            });
+        }
+        true
+    }
+
     /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
-    fn start(self: &Arc<Self>, queue: &mut MergeQueue, mut running: Vec<Merged>) -> Vec<Merged> {
+    fn advance(self: &Arc<Self>, queue: &mut MergeQueue, running: Vec<Merged>) -> Vec<Merged> {
+        let is_gathering = !queue.waiters.is_empty() && self.gather(queue);
+        self.start(queue, running, is_gathering)
+    }
+
+    /// As [`Merger::advance`], if it is known whether waiters gather.
+    fn start(
+        self: &Arc<Self>,
+        queue: &mut MergeQueue,
+        mut running: Vec<Merged>,
+        is_gathering: bool,
+    ) -> Vec<Merged> {
         let count = running.len();
-        queue.take_ready(&mut running);
+        queue.take_ready(&mut running, is_gathering);
 
         for mut merged in running.split_off(count) {
             let merger = Arc::clone(self);
+            let in_flight = queue.window.track(merged.waiters.len());
             runtime::spawn(async move {
                 merger.run(&mut merged).await;
 
-                // Release the keys, and start the transactions that have waited for them.
+                // Release the keys, and start the transactions that have waited for them. The
+                // clients of this one still count, because they are about to return.
                 let mut queue = merger.queue.lock();
-                for key in &merged.1 {
+                for key in &merged.keys {
                     queue.busy.remove(key);
                 }
-                merger.start(&mut queue, Vec::new());
+                merger.advance(&mut queue, Vec::new());
+                drop(in_flight);
             });
         }
         running
@@ -295,9 +228,9 @@ impl Merger {
     /// Executes all units in one transaction. If that fails, they return to the queue, because only
     /// a unit that has failed alone is known to be the cause.
     async fn run(self: &Arc<Self>, merged: &mut Merged) {
-        let mut diagnosis = Diagnosis { suspect: None, was_shared: merged.0.len() > 1 };
+        let mut diagnosis = Diagnosis { suspect: None, was_shared: merged.waiters.len() > 1 };
         let result = self.transact(merged, &mut diagnosis).await;
-        let mut waiters = mem::take(&mut merged.0);
+        let mut waiters = mem::take(&mut merged.waiters);
         let units = || waiters.iter().flat_map(|waiter| &waiter.units);
 
         let (replies, at) = match result {
@@ -305,6 +238,12 @@ impl Merger {
             // The transaction may have committed, so its units must not run again.
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
+            }
+            Err(_) if merged.has_strangers => {
+                for waiter in &mut waiters {
+                    waiter.groups = None;
+                }
+                return self.queue.lock().put_back(&mut waiters, 0);
             }
             Err(_) if waiters.iter().all(TxnWaiter::only_needs_order) => (Vec::new(), None),
             Err(stop) if units().count() == 1 && !diagnosis.was_shared => {
@@ -337,25 +276,27 @@ impl Merger {
     ) -> Result<TxnReplies, TxnStop> {
         // The transaction gets the earliest deadline of its initial waiters. Waiters that join
         // later don't shorten it.
-        let Some(first) = merged.0.iter().min_by_key(|queued| queued.deadline) else {
+        let Some(first) = merged.waiters.iter().min_by_key(|queued| queued.deadline) else {
             return Ok((Vec::new(), None));
         };
         let client = Arc::clone(&first.client);
         let deadline = first.deadline;
         let is_delayed = host::now() >= first.queued_at + GAP_MIN;
-        let is_for_order = merged.0.iter().all(TxnWaiter::only_needs_order);
-        let has_plain_units = merged.0.iter().any(TxnWaiter::only_needs_order);
-        let is_contended = merged.0.iter().any(|waiter| waiter.is_contended);
+        let is_for_order = merged.waiters.iter().all(TxnWaiter::only_needs_order);
+        let has_plain_units = merged.waiters.iter().any(TxnWaiter::only_needs_order);
+        let is_optional = is_for_order || merged.has_strangers;
 
         let mut needs_threads = false;
         let mut memory = self.memory.small(!is_for_order);
-        let keys = merged.0.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
+        let keys = merged.waiters.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
 
         for attempt in 0.. {
-            let Some(is_stepwise) = merged.0.first().map(|first| first.is_stepwise) else { break };
-            if is_for_order && attempt == ORDER_ATTEMPTS_MAX {
+            let Some(is_stepwise) = merged.waiters.first().map(|first| first.is_stepwise) else {
                 break;
+            };
+            if is_optional && attempt == OPTIONAL_ATTEMPTS_MAX {
+                return Err(TxnStop::Lost);
             }
             let is_first = attempt == 0;
             memory.reserve(deadline).await?;
@@ -363,15 +304,16 @@ impl Merger {
             let group = transaction.id.decides.0;
 
             transaction.follows_waiting_writes = has_plain_units;
-            if is_first && !is_contended {
+            if is_first && may_try(merged) {
                 transaction.allow_trial();
             }
+            let time_max = merged.has_strangers.then(|| distance::timeout(STRANGERS_TIME_MAX));
 
             // Take more waiters only while all groups have leaders. A new waiter may need another
             // group, and all others would have to wait for that group, too.
             let have_leaders = transaction.ring.groups.iter().all(|group| group.leader().is_some());
             let is_open = is_first && have_leaders;
-            let locks_first = merged.0.len() > 1 && (is_delayed || !is_first);
+            let locks_first = merged.waiters.len() > 1 && (is_delayed || !is_first);
 
             // Execute the waiters' units, then those of waiters that have joined meanwhile.
             let mut program =
@@ -382,30 +324,35 @@ impl Merger {
             let executed = async {
                 let mut replies = Vec::new();
                 let mut done = 0;
-                while done < merged.0.len() {
+                while done < merged.waiters.len() {
                     if locks_first {
                         program.lock().await?;
                         program.checked_keys.clone_from(&attempts.keys);
-                        checks.push(check_clients(&mut merged.0, done, deadline).await);
+                        checks.push(check_clients(&mut merged.waiters, done, deadline).await);
                     }
 
                     let units: Vec<_> =
-                        merged.0[done..].iter().flat_map(|queued| &queued.units).collect();
+                        merged.waiters[done..].iter().flat_map(|queued| &queued.units).collect();
                     replies.append(&mut program.execute_units(&units).await?);
-                    done = merged.0.len();
+                    done = merged.waiters.len();
 
                     if is_open {
-                        let running = vec![mem::take(merged)];
-                        *merged = self.start(&mut self.queue.lock(), running).remove(0);
-                        diagnosis.was_shared |= merged.0.len() > 1;
+                        *merged =
+                            self.advance(&mut self.queue.lock(), vec![mem::take(merged)]).remove(0);
+                        diagnosis.was_shared |= merged.waiters.len() > 1;
                     }
                     // The keys of newcomers are locked by the next step, and by later attempts.
-                    let keys = merged.0[done..].iter().flat_map(|waiter| &waiter.keys);
+                    let keys = merged.waiters[done..].iter().flat_map(|waiter| &waiter.keys);
                     program.declare(keys.filter(|key| attempts.keys.insert((*key).clone())));
                 }
                 Ok(replies)
             };
-            let executed = executed.await;
+            let executed = match time_max {
+                Some(time) => timeout(time, executed).await.unwrap_or_else(|_| {
+                    Err(Error::unavailable("the keys of another client are locked").into())
+                }),
+                None => executed.await,
+            };
             diagnosis.suspect = program.suspect;
             if program.needs_recheck {
                 checks.fill(None);
@@ -413,12 +360,14 @@ impl Merger {
 
             // The next attempt leaves out the units that must wait for a blocked client.
             if let Some(kept) = program.postponed {
-                self.queue.lock().put_back(&mut merged.0, kept);
+                self.queue.lock().put_back(&mut merged.waiters, kept);
             }
 
+            let executed = executed.map_err(|stop| self.explain(stop, &program));
+
             let stop = match executed {
-                Ok(_) if merged.0.is_empty() => transaction.abort(TxnStop::Lost),
-                Ok(replies) => match commit(transaction, &merged.0, &checks).await {
+                Ok(_) if merged.waiters.is_empty() => transaction.abort(TxnStop::Lost),
+                Ok(replies) => match commit(transaction, &merged.waiters, &checks).await {
                     Ok(decided) => {
                         self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
                         let at = LogPosition { group, index: decided.at.index };
@@ -426,14 +375,6 @@ impl Merger {
                     }
                     Err(stop) => stop,
                 },
-                Err(TxnStop::Aborted(Abort::Timeout)) => {
-                    let stop = program.timed_out();
-                    // A script that only computes would time out in one shard, too.
-                    if !matches!(stop, TxnStop::Lost | TxnStop::Aborted(Abort::Timeout)) {
-                        self.dispatcher.requests.unreported.lock().timeouts += 1;
-                    }
-                    transaction.abort(stop)
-                }
                 Err(TxnStop::Aborted(abort)) if abort.reveals_values() => {
                     transaction.abort_if_current(abort).await
                 }
@@ -442,14 +383,31 @@ impl Merger {
 
             // A departure is no reason for a longer timeout. Each such restart has fewer waiters.
             let is_abandoned = matches!(&stop, TxnStop::Failed(why) if *why == ClientLeft.into())
-                && merged.0.iter().any(TxnWaiter::has_timed_out);
+                && merged.waiters.iter().any(TxnWaiter::has_timed_out);
             if !is_abandoned {
                 attempts.retry(stop).await?;
             }
-            drop_departed(&mut merged.0, 0);
+            drop_departed(&mut merged.waiters, 0);
         }
         Ok((Vec::new(), None))
     }
+
+    /// Finds the cause if an attempt has exceeded its time limit.
+    fn explain(&self, stop: TxnStop, program: &Program<'_>) -> TxnStop {
+        let TxnStop::Aborted(Abort::Timeout) = stop else { return stop };
+        let stop = program.timed_out();
+        // A script that only computes would time out in one shard, too.
+        if !matches!(stop, TxnStop::Lost | TxnStop::Aborted(Abort::Timeout)) {
+            self.dispatcher.requests.unreported.lock().timeouts += 1;
+        }
+        stop
+    }
+}
+
+/// Whether a trial is likely to find all keys unlocked.
+fn may_try(merged: &Merged) -> bool {
+    let is_too_large = merged.has_strangers && merged.keys.len() > TRIAL_KEYS_MAX;
+    !is_too_large && !merged.waiters.iter().any(|waiter| waiter.is_contended)
 }
 
 /// The keys that a transaction locks up front for a unit. A pop may not need its later keys, whose

@@ -21,7 +21,7 @@ struct Sample {
 /// Returns a function that reports whether the CPU is saturated, judged by the calling thread. Call
 /// it repeatedly: it compares samples. Always false in a simulation, and where the system does not
 /// report waiting times.
-pub(crate) fn detector() -> impl FnMut() -> bool {
+pub fn detector() -> impl FnMut() -> bool {
     let mut last: Option<Sample> = None;
     let mut saturated: bool = false;
     move || {
