@@ -157,7 +157,7 @@ impl Job {
             Self::Step(step) => match &step.work {
                 Work::Txn(txn) => of_txn(txn),
                 Work::Redis {
-                    work: RedisWork::Units(units) | RedisWork::SmallUnits(units),
+                    work: RedisWork::Units(units) | RedisWork::PlainUnits(units),
                     ..
                 } => of_units(units),
                 Work::Lock | Work::Redis { .. } | Work::Flush { .. } => 0,
@@ -581,11 +581,6 @@ impl Executor {
     pub(crate) fn take_long_results(&mut self, batch: &Batch) -> Vec<(SessionWriteId, Applied)> {
         let results = &mut self.batches.long_results;
         results.extract_if(.., |(_, applied)| applied.index == batch.index).collect()
-    }
-
-    /// Whether a transaction has executed a step here, and has yet to prepare or decide.
-    pub(crate) fn has_subtxns(&self) -> bool {
-        self.subtxns.locked().next().is_some()
     }
 
     /// Whether a transaction has locked a key, in memory or in the log.

@@ -546,7 +546,7 @@ fn grows(work: &Work) -> bool {
         Work::Lock | Work::Flush { .. } => false,
         Work::Txn(txn) => txn.writes().any(|(_, write)| write.grows()),
         Work::Redis { work, .. } => match work {
-            RedisWork::Units(units) | RedisWork::SmallUnits(units) => {
+            RedisWork::Units(units) | RedisWork::PlainUnits(units) => {
                 units.iter().flat_map(Unit::calls).any(Invocation::grows)
             }
             RedisWork::Record(_) => true,
@@ -596,7 +596,7 @@ fn execute_redis_work(
             let replies = units.iter().map(|unit| runner.unit(db, unit));
             WorkResult::Replies(replies.collect::<Result<_, _>>()?)
         }
-        RedisWork::SmallUnits(units) => {
+        RedisWork::PlainUnits(units) => {
             let mut replies = Vec::with_capacity(units.len());
             let mut bytes = 0;
             for unit in units {
@@ -606,6 +606,14 @@ fn execute_redis_work(
                     return Err(Abort::ReplyLimit.into());
                 }
                 replies.push(reply);
+            }
+
+            let written = db.writes().effects().iter().map(|effect| &effect.key);
+            let awaited: BTreeSet<&Key> = written.filter(|key| blocked.is_awaited(key)).collect();
+            if awaited.iter().any(|key| blocked.must_serve_at_once(key)) {
+                return Err(
+                    Abort::Failed("ERR a blocked client must be served first".into()).into()
+                );
             }
             WorkResult::Replies(replies)
         }

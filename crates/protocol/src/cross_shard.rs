@@ -187,9 +187,10 @@ pub enum RedisWork {
         /// Refuse this unless the group has owned the same ranges since this entry.
         owner_since: Index,
     },
-    /// As [`RedisWork::Units`], but aborts once the replies exceed those of a pipeline in one
-    /// group. Since version 7.
-    SmallUnits(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
+    /// As [`RedisWork::Units`], for commands that need a transaction only for their order. It
+    /// aborts where a pipeline in one group would differ: at large replies, and at some blocked
+    /// commands. Since version 7.
+    PlainUnits(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Unit>),
 }
 
 impl Work {
@@ -221,7 +222,7 @@ impl Work {
             (Self::Lock | Self::Txn(_) | Self::Flush { .. }, _) => false,
             (Self::Redis { work, .. }, _) => match (work, result) {
                 (
-                    RedisWork::Units(units) | RedisWork::SmallUnits(units),
+                    RedisWork::Units(units) | RedisWork::PlainUnits(units),
                     WorkResult::Replies(all),
                 ) => units.len() == all.len(),
                 (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),

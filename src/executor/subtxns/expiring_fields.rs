@@ -87,7 +87,7 @@ impl ExpiringFields {
             } => {}
             Work::Txn(_) => self.depend_on_all_fields(),
             Work::Redis {
-                work: RedisWork::Units(units) | RedisWork::SmallUnits(units), ..
+                work: RedisWork::Units(units) | RedisWork::PlainUnits(units), ..
             } => {
                 for unit in units {
                     match unit {

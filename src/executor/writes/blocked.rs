@@ -20,6 +20,7 @@ use std::{fmt, mem};
 
 use keyspace::Effect;
 use keyspace::collections::{Collection, Kind, Mutation};
+use keyspace::command::Keys;
 use keyspace::effect::EffectOp;
 use keyspace::event::KeyEvent;
 use keyspace::redis::names;
@@ -30,7 +31,7 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::blocking::{Cancel, Park, PollerId};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::output::{Applied, Output};
-use sagedb_protocol::redis::{Awaited, Invocation};
+use sagedb_protocol::redis::{Awaited, Invocation, Unit};
 use sagedb_types::error::Error;
 use sagedb_types::ids::SessionId;
 use sagedb_types::key::Key;
@@ -128,6 +129,17 @@ impl Blocked {
     /// Whether a command is parked on a key.
     pub(in crate::executor) fn is_awaited(&self, key: &Key) -> bool {
         self.queues.contains_key(key)
+    }
+
+    /// Whether later commands could tell if those on a key were served only after several writes. A
+    /// move changes another key, and a second `ZADD` may replace the member of the first.
+    pub(in crate::executor) fn must_serve_at_once(&self, key: &Key) -> bool {
+        let moves = |arrival: &Arrival| {
+            let calls = self.commands[arrival].park.pipeline.units.iter().flat_map(Unit::calls);
+            calls.filter_map(|call| call.args.command()).any(|command| command.keys == Keys::TWO)
+        };
+        let mut queues = self.queues.get(key).into_iter().flatten();
+        queues.any(|(awaited, queue)| *awaited == Awaited::Members || queue.iter().any(moves))
     }
 
     pub(super) fn has_ready(&self) -> bool {

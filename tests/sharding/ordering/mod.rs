@@ -252,3 +252,39 @@ async fn a_long_pipeline_shares_its_entries_and_a_command_may_name_many_keys() {
     assert!(values.into_iter().eq((0..KEYS).map(|key| (key < 1000).then_some(key))));
     assert_eq!(client.del(keys), Ok(1000));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_long_pipeline_serves_a_move_or_a_pop_of_a_member_before_its_next_command() {
+    let mut world = World::new();
+    let (_groups, [one, _], [key, green, blue]) = cluster(&mut world).await;
+    let [mut producer, mut worker] = [(); 2].map(|()| connect(&one.url));
+    let target = format!("{{{key}}}target");
+
+    for (blocking, commands, replies, served) in [
+        (
+            format!("BLMOVE {key} {target} LEFT LEFT 0"),
+            [format!("RPUSH {key} job"), format!("DEL {target}")],
+            [":1", ":1"],
+            "job".to_owned(),
+        ),
+        (
+            format!("BZPOPMIN {key} 0"),
+            [format!("ZADD {key} 5 job"), format!("ZADD {key} 6 job")],
+            [":1", ":1"],
+            format!("[{key} job 5]"),
+        ),
+    ] {
+        worker.send(&blocking);
+        until("the worker is blocked", async || {
+            let info = producer.call("INFO clients");
+            if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
+        })
+        .await;
+
+        let earlier = [&green, &blue].repeat(3).into_iter().map(|key| format!("INCR {key}"));
+        let lines: Vec<String> = earlier.chain(commands).collect();
+        assert_eq!(pipeline(&mut producer, &lines)[6..], replies, "{blocking}");
+        assert_eq!(worker.next(), served);
+    }
+}

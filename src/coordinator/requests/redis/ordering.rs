@@ -5,6 +5,7 @@
 //! writes share a transaction, and many reads are [validated](super::reads) together.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
@@ -27,6 +28,9 @@ const TRANSACTION_SYNCS_MIN: usize = 4;
 const VALIDATED_RUNS_MIN: usize = 3;
 /// If fewer than one in this many units succeed together, the others go run by run.
 const PROGRESS_DIVISOR: usize = 8;
+
+/// A group counts as down if requests have waited this long for it. Other errors come at once.
+const WAITED_MIN: Duration = Duration::from_secs(2);
 
 /// Consecutive units of one group, or one cross-shard unit.
 struct Run {
@@ -130,7 +134,7 @@ fn refuse_after_timeout(
     units: &[Unit],
     replies: &mut Replies,
 ) {
-    if origin.deadline.left() >= REQUEST_TIMEOUT_DEFAULT / 2 {
+    if origin.deadline.left() >= REQUEST_TIMEOUT_DEFAULT.saturating_sub(WAITED_MIN) {
         return;
     }
 
@@ -144,7 +148,7 @@ fn refuse_after_timeout(
     let later = units[replies.len()..].iter().map(|unit| {
         let group = ring.group(group_of(unit)?)?;
         let error = || Error::unavailable(format!("shard {} doesn't answer", group.name)).into();
-        (Some(group.id) == failed || group.outage().is_some()).then(|| Err(error()))
+        (Some(group.id) == failed || group.outage() >= Some(WAITED_MIN)).then(|| Err(error()))
     });
     replies.extend(later);
 }

@@ -42,7 +42,7 @@ use sagedb_base::runtime::WakeFilter;
 use sagedb_base::runtime::batch_window::BatchWindow;
 use sagedb_base::runtime::cpu_pressure;
 use sagedb_protocol::command::{Action, Batch, Outcome};
-use sagedb_protocol::cross_shard::{Holder, StepReply};
+use sagedb_protocol::cross_shard::{Decision, Holder, StepReply};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::Deadline;
@@ -261,14 +261,13 @@ impl ExecutionTask {
         &mut self,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
-        // The end of one transaction shares an entry with the next, if that is about to follow.
-        if self.may_defer
-            && !self.waiters.is_empty()
-            && (self.executor.has_subtxns() || is_saturated())
-        {
+        // The end of one transaction shares an entry with the next.
+        if self.may_defer && !self.waiters.is_empty() && is_saturated() {
             let now = tokio::time::Instant::now();
-            let until =
-                if let Phase::Batching { until } = self.phase { until } else { now + DEFERRAL_MAX };
+            let mut until = now + DEFERRAL_MAX;
+            if let Phase::Batching { until: earlier } = self.phase {
+                until = until.min(earlier);
+            }
             if now < until {
                 return Ok(Phase::Batching { until });
             }
@@ -452,6 +451,12 @@ impl ExecutionTask {
             && !claim.take()
         {
             return Ok(None);
+        }
+
+        if let Job::Action(action) = &*proposal.job
+            && let Some((txn, Decision::Abort)) = action.finishes()
+        {
+            self.parked.abort(txn, &mut self.executor);
         }
 
         let group = &self.replica.group;

@@ -5,10 +5,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 
 use keyspace::redis::error::{Ticket, Wait};
+use sagedb_protocol::cross_shard::{StepReply, TxnId};
 use sagedb_types::error::Error;
 use sagedb_types::key::Key;
 
-use crate::raft::replica::proposals::QueuedJob;
+use crate::executor::{Executor, Job};
+use crate::raft::replica::proposals::{JobAnswer, QueuedJob};
 
 /// A job that has left the executor's queue, and has not executed yet.
 pub(super) struct PendingJob {
@@ -51,6 +53,18 @@ impl ParkedJobs {
         self.has_paced |= job.wait == Some(Wait::Memory);
         self.has_throttled |= job.wait == Some(Wait::Indexer);
         self.jobs.push_back(job);
+    }
+
+    /// Answers the steps of a transaction that has aborted. They would lock their keys in vain.
+    pub(super) fn abort(&mut self, txn: TxnId, executor: &mut Executor) {
+        for job in self.take() {
+            if matches!(&*job.proposal.job, Job::Step(step) if step.txn == txn) {
+                executor.release(job.ticket);
+                job.proposal.sender.send(Ok(JobAnswer::Provisional(StepReply::Lost))).ok();
+            } else {
+                self.push(job);
+            }
+        }
     }
 
     /// Removes all jobs.

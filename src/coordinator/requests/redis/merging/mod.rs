@@ -35,7 +35,8 @@ use sagedb_base::presence::{
 use sagedb_base::runtime;
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
-use sagedb_protocol::redis::{Invocation, RedisClient, Unit, UnitResult};
+use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -116,7 +117,7 @@ impl Merger {
             .collect::<BTreeSet<_>>();
         let count = units.len();
         let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
-        let groups = self.groups_for_strangers(&units, &keys);
+        let groups = self.groups_for_strangers(&units);
         let accepts_strangers = groups.is_some();
 
         {
@@ -160,21 +161,27 @@ impl Merger {
 
     /// The groups of some units, unless those could hold up strangers: with steps of their own, or
     /// by waiting for a leader.
-    fn groups_for_strangers(
-        &self,
-        units: &[Unit],
-        keys: &BTreeSet<Key>,
-    ) -> Option<BTreeSet<GroupId>> {
-        let is_plain = |call: &Invocation| {
-            call.script.is_none() && !gather::has_hidden_keys(call) && !split::pops_first(call)
-        };
-        let watches = |unit: &Unit| matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty());
-        let are_plain =
-            units.iter().all(|unit| unit.calls().iter().all(is_plain) && !watches(unit));
-
+    fn groups_for_strangers(&self, units: &[Unit]) -> Option<BTreeSet<GroupId>> {
         let ring = self.dispatcher.ring.active().ok()?;
         let have_leaders = ring.groups.iter().all(|group| group.leader().is_some());
-        (are_plain && have_leaders).then(|| keys.iter().map(|key| ring.owner(key).id).collect())
+        let watches = |unit: &Unit| matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty());
+        if !have_leaders || ring.level() < ORDERED_PIPELINES || units.iter().any(watches) {
+            return None;
+        }
+
+        let mut groups = BTreeSet::new();
+        let mut keys = Vec::new();
+        for call in units.iter().flat_map(Unit::calls) {
+            call.add_keys(&mut keys);
+            let mut owners = keys.drain(..).map(|key| ring.owner(&key).id);
+            let first = owners.next();
+            let is_plain = call.script.is_none() && !gather::has_hidden_keys(call);
+            if !is_plain || owners.any(|other| Some(other) != first) {
+                return None;
+            }
+            groups.extend(first);
+        }
+        Some(groups)
     }
 
     /// Whether waiters should wait for more strangers. A timer ends that wait.
@@ -184,7 +191,9 @@ impl Merger {
             let merger = Arc::clone(self);
             runtime::spawn(async move {
                 sleep_until(until).await;
-                merger.advance(&mut merger.queue.lock(), Vec::new());
+                let mut queue = merger.queue.lock();
+                let is_gathering = merger.gather(&mut queue);
+                merger.start(&mut queue, Vec::new(), is_gathering);
             });
         }
         true
@@ -287,7 +296,7 @@ impl Merger {
         let is_optional = is_for_order || merged.has_strangers;
 
         let mut needs_threads = false;
-        let mut memory = self.memory.small(!is_for_order);
+        let mut memory = self.memory.small(!is_optional);
         let keys = merged.waiters.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
 
@@ -319,7 +328,7 @@ impl Merger {
             let mut program =
                 Program::new(&mut transaction, &client, &mut needs_threads, &mut memory);
             program.is_stepwise = is_stepwise;
-            program.has_small_replies = is_for_order;
+            program.has_plain_units = has_plain_units;
             let mut checks = Vec::new();
             let executed = async {
                 let mut replies = Vec::new();

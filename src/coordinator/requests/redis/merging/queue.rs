@@ -9,7 +9,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
-use sagedb_base::limits::WRITE_BYTES_MAX;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WRITE_BYTES_MAX};
 use sagedb_base::presence::{ClientLeft, Presence};
 use sagedb_base::runtime::batch_window::BatchWindow;
 use sagedb_base::runtime::cpu_pressure;
@@ -88,6 +88,11 @@ impl Merged {
             && all().map(|queued| queued.bytes).sum::<usize>() <= WRITE_BYTES_MAX
     }
 
+    /// The same for a waiter with one of its keys.
+    fn accepts_contender(&self, waiter: &TxnWaiter) -> bool {
+        if self.has_strangers { self.accepts_stranger(waiter) } else { self.accepts(waiter) }
+    }
+
     /// The same for a stranger. With the same groups, no failure of a group affects only one of
     /// them.
     fn accepts_stranger(&self, waiter: &TxnWaiter) -> bool {
@@ -154,6 +159,11 @@ impl MergeQueue {
                 continue;
             }
 
+            // A transaction has one deadline, so a late waiter would make strangers time out.
+            if waiter.deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10 {
+                waiter.groups = None;
+            }
+
             let busy_keys: Vec<&Key> = waiter.keys.intersection(&self.busy).collect();
             let is_stranger = busy_keys.is_empty();
             let index = if !waiter.keys.is_disjoint(&blocked) {
@@ -163,7 +173,8 @@ impl MergeQueue {
                 let first = if waiter.only_needs_order() { running } else { 0 };
                 let has_keys =
                     |merged: &Merged| busy_keys.iter().all(|key| merged.keys.contains(*key));
-                (first..ready.len()).find(|at| has_keys(&ready[*at]) && ready[*at].accepts(&waiter))
+                (first..ready.len())
+                    .find(|at| has_keys(&ready[*at]) && ready[*at].accepts_contender(&waiter))
             } else if is_gathering && waiter.groups.is_some() {
                 None
             } else {
@@ -245,6 +256,7 @@ mod tests {
         assert_eq!(begun("ab12 cd13 ef12 gh123 ij", "", false), ["abef", "cd", "gh", "ij"]);
         assert_eq!(begun("a12 b12 c12 d12", "", false), ["abc", "d"]);
         assert_eq!(begun("ab12 bc13 de12", "", false), ["abc", "de"]);
+        assert_eq!(begun("ab12 de12 bc13 ef", "", false), ["abde"]);
     }
 
     #[test]

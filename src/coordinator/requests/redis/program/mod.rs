@@ -86,8 +86,8 @@ pub(super) struct Program<'a> {
     pub(super) postponed: Option<UnitIndex>,
     /// Whether each unit gets steps of its own, so that a failure has a suspect.
     pub(super) is_stepwise: bool,
-    /// Whether a group must abort a step instead of returning large replies.
-    pub(super) has_small_replies: bool,
+    /// Whether some units need only their order; see [`RedisWork::PlainUnits`].
+    pub(super) has_plain_units: bool,
     /// The unit at which the attempt has failed, unless several units shared that step.
     pub(super) suspect: Option<UnitIndex>,
     /// The keys that were locked when the clients were checked.
@@ -123,7 +123,7 @@ impl<'a> Program<'a> {
             listing: Listing::default(),
             postponed: None,
             is_stepwise: false,
-            has_small_replies: false,
+            has_plain_units: false,
             suspect: None,
             checked_keys: BTreeSet::new(),
             needs_recheck: false,
@@ -404,8 +404,11 @@ impl<'a> Program<'a> {
             for call in calls {
                 // The earlier keys must not stay locked while this group elects a leader.
                 let ring = &self.transaction.ring;
-                if call.first_key().is_some_and(|key| ring.owner(&key).leader().is_none()) {
-                    return Err(Error::unavailable("the shard of a key has no leader").into());
+                let owner = call.first_key().map(|key| ring.owner(&key));
+                if let Some(group) = owner.filter(|group| group.leader().is_none()) {
+                    return Err(
+                        Error::unavailable(format!("shard {} has no leader", group.name)).into()
+                    );
                 }
                 if let [reply] = &self.scatter(vec![unit_of(call, self.is_kept)]).await?[..]
                     && !reply.is_nil()
@@ -556,8 +559,8 @@ impl<'a> Program<'a> {
         let groups = self.by_group(units, Unit::keys);
 
         let mut replies = SmallMap::new();
-        let is_small = self.has_small_replies && self.transaction.ring.level() >= ORDERED_PIPELINES;
-        let work = if is_small { RedisWork::SmallUnits } else { RedisWork::Units };
+        let is_plain = self.has_plain_units && self.transaction.ring.level() >= ORDERED_PIPELINES;
+        let work = if is_plain { RedisWork::PlainUnits } else { RedisWork::Units };
         for (group, result) in self.step(groups, work, self.allows_oom).await? {
             if let WorkResult::Replies(own) = result {
                 replies.insert(group, own.into_iter());
