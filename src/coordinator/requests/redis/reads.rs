@@ -9,6 +9,7 @@ use futures::future::try_join_all;
 use keyspace::command::Access;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_base::knobs;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::small::SmallMap;
@@ -21,10 +22,6 @@ use crate::backend::Origin;
 use crate::coordinator::requests::redis::split::{self, ReplyMerge};
 use crate::coordinator::requests::redis::{Router, gather, program};
 use crate::coordinator::ring_snapshot::RingSnapshot;
-
-/// No further request goes to a group whose replies have this many bytes. More need the admission
-/// control of transactions.
-const GROUP_BYTES_MAX: usize = 1024 * 1024;
 
 /// One group's share of the first round.
 struct Share {
@@ -170,7 +167,9 @@ impl Router {
         Ok(replies)
     }
 
-    /// Sends a group its share, until at least the part of the first unit is executed.
+    /// Sends a group its share, until at least the part of the first unit is executed. It gives up
+    /// at replies that exceed those of one request, which need the admission control of
+    /// transactions.
     async fn read_share(
         &self,
         origin: Origin<'_>,
@@ -183,6 +182,7 @@ impl Router {
         loop {
             let units = &share.units[done..share.units.len().min(done + PIPELINE_UNITS_MAX)];
             let results = self.in_group(origin, (group, share.route.clone()), units).await;
+            let received: usize = results.iter().flatten().flatten().map(Reply::held_bytes).sum();
             for (unit, result) in units.iter().zip(results.into_iter().flatten()) {
                 done += 1;
                 match (unit, result) {
@@ -204,7 +204,8 @@ impl Router {
                 self.dispatcher.ring.active().is_ok_and(|ring| ring.owner(key).id == group)
             };
             let has_moved = read.stamps.last().is_some_and(|(key, _)| !is_own(key));
-            if done >= share.of_first || bytes >= GROUP_BYTES_MAX || has_moved {
+            let is_large = bytes.max(received) > knobs::READ_REPLY_BYTES.get();
+            if done >= share.of_first || is_large || has_moved {
                 return Ok(read);
             }
         }
