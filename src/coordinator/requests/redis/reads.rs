@@ -167,7 +167,7 @@ impl Router {
         Ok(replies)
     }
 
-    /// Sends a group its share, until at least the part of the first unit is executed. It gives up
+    /// Sends a group its share, until at least the part of the first unit is executed. It stops
     /// at replies that exceed those of one request, which need the admission control of
     /// transactions.
     async fn read_share(

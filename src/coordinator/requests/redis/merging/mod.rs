@@ -58,11 +58,14 @@ use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop}
 /// A transaction takes no further units once it has this many.
 pub(super) const UNITS_MAX: usize = 64;
 
-/// After this many attempts, strangers part, and units that only need their order go run by run.
+/// After this many attempts, disjoint waiters part, and units that only need their order go run by
+/// run.
 const OPTIONAL_ATTEMPTS_MAX: usize = 4;
-/// Strangers also part if their steps take this long, as when one of their keys stays locked.
-const STRANGERS_TIME_MAX: Duration = Duration::from_millis(250);
-/// Strangers with more keys make no trial, because some other transaction would have one of them.
+/// Disjoint waiters also part if their steps take this long, as when one of their keys stays
+/// locked.
+const DISJOINT_TIME_MAX: Duration = Duration::from_millis(250);
+/// Disjoint waiters with more keys make no trial, because some other transaction would have one of
+/// them.
 const TRIAL_KEYS_MAX: usize = 64;
 
 /// Why units need a transaction.
@@ -117,8 +120,8 @@ impl Merger {
             .collect::<BTreeSet<_>>();
         let count = units.len();
         let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
-        let groups = self.groups_for_strangers(&units);
-        let accepts_strangers = groups.is_some();
+        let groups = self.groups_for_sharing(&units);
+        let may_share = groups.is_some();
 
         {
             let mut queue = self.queue.lock();
@@ -141,7 +144,7 @@ impl Merger {
             // A blocked waiter is picked up when a running transaction takes more units, or ends.
             if !is_blocked {
                 let is_gathering = self.gather(&mut queue);
-                if !(is_gathering && accepts_strangers) {
+                if !(is_gathering && may_share) {
                     self.start(&mut queue, Vec::new(), is_gathering);
                 }
             }
@@ -159,9 +162,9 @@ impl Merger {
         replies.unwrap_or_else(stopped)
     }
 
-    /// The groups of some units, unless those could hold up strangers: with steps of their own, or
-    /// by waiting for a leader.
-    fn groups_for_strangers(&self, units: &[Unit]) -> Option<BTreeSet<GroupId>> {
+    /// The groups of some units, unless those could hold up disjoint ones: with steps of their own,
+    /// or by waiting for a leader.
+    fn groups_for_sharing(&self, units: &[Unit]) -> Option<BTreeSet<GroupId>> {
         let ring = self.dispatcher.ring.active().ok()?;
         let have_leaders = ring.groups.iter().all(|group| group.leader().is_some());
         let watches = |unit: &Unit| matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty());
@@ -184,7 +187,7 @@ impl Merger {
         Some(groups)
     }
 
-    /// Whether waiters should wait for more strangers. A timer ends that wait.
+    /// Whether waiters should wait for more disjoint waiters. A timer ends that wait.
     fn gather(self: &Arc<Self>, queue: &mut MergeQueue) -> bool {
         let Some(until) = queue.wait_until() else { return false };
         if queue.timer.replace(until) != Some(until) {
@@ -248,7 +251,7 @@ impl Merger {
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
-            Err(_) if merged.has_strangers => {
+            Err(_) if merged.has_disjoint => {
                 for waiter in &mut waiters {
                     waiter.groups = None;
                 }
@@ -293,7 +296,7 @@ impl Merger {
         let is_delayed = host::now() >= first.queued_at + GAP_MIN;
         let is_for_order = merged.waiters.iter().all(TxnWaiter::only_needs_order);
         let has_plain_units = merged.waiters.iter().any(TxnWaiter::only_needs_order);
-        let is_optional = is_for_order || merged.has_strangers;
+        let is_optional = is_for_order || merged.has_disjoint;
 
         let mut needs_threads = false;
         let mut memory = self.memory.small(!is_optional);
@@ -316,7 +319,7 @@ impl Merger {
             if is_first && may_try(merged) {
                 transaction.allow_trial();
             }
-            let time_max = merged.has_strangers.then(|| distance::timeout(STRANGERS_TIME_MAX));
+            let time_max = merged.has_disjoint.then(|| distance::timeout(DISJOINT_TIME_MAX));
 
             // Take more waiters only while all groups have leaders. A new waiter may need another
             // group, and all others would have to wait for that group, too.
@@ -415,7 +418,7 @@ impl Merger {
 
 /// Whether a trial is likely to find all keys unlocked.
 fn may_try(merged: &Merged) -> bool {
-    let is_too_large = merged.has_strangers && merged.keys.len() > TRIAL_KEYS_MAX;
+    let is_too_large = merged.has_disjoint && merged.keys.len() > TRIAL_KEYS_MAX;
     !is_too_large && !merged.waiters.iter().any(|waiter| waiter.is_contended)
 }
 

@@ -1,8 +1,8 @@
 //! Decides which waiting units share a transaction, and when it begins.
 //!
 //! Waiters with a common key share one, because they would otherwise wait for each other's locks.
-//! *Strangers* have no common key, but the same groups. They share one if they begin together,
-//! which saves messages. On a saturated CPU, they [wait](BatchWindow) for each other.
+//! *Disjoint* waiters have no common key, but the same groups. They share one if they begin
+//! together, which saves messages. On a saturated CPU, they [wait](BatchWindow) for each other.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
@@ -35,7 +35,7 @@ pub(super) struct TxnWaiter {
     pub(super) purpose: Purpose,
     /// Their declared keys.
     pub(super) keys: BTreeSet<Key>,
-    /// The groups of those keys, if the waiter may share a transaction with strangers.
+    /// The groups of those keys, if the waiter may share a transaction with disjoint waiters.
     pub(super) groups: Option<BTreeSet<GroupId>>,
     /// Whether another waiter of this coordinator has had one of those keys at the same time.
     pub(super) is_contended: bool,
@@ -75,7 +75,7 @@ pub(super) struct Merged {
     pub(super) waiters: Vec<TxnWaiter>,
     /// All their keys, and those of waiters that have left.
     pub(super) keys: BTreeSet<Key>,
-    pub(super) has_strangers: bool,
+    pub(super) has_disjoint: bool,
 }
 
 impl Merged {
@@ -90,12 +90,12 @@ impl Merged {
 
     /// The same for a waiter with one of its keys.
     fn accepts_contender(&self, waiter: &TxnWaiter) -> bool {
-        if self.has_strangers { self.accepts_stranger(waiter) } else { self.accepts(waiter) }
+        if self.has_disjoint { self.accepts_disjoint(waiter) } else { self.accepts(waiter) }
     }
 
-    /// The same for a stranger. With the same groups, no failure of a group affects only one of
-    /// them.
-    fn accepts_stranger(&self, waiter: &TxnWaiter) -> bool {
+    /// The same for a disjoint waiter. With the same groups, no failure of a group affects only one
+    /// of them.
+    fn accepts_disjoint(&self, waiter: &TxnWaiter) -> bool {
         waiter.groups.is_some()
             && self.waiters.iter().all(|other| other.groups == waiter.groups)
             && self.accepts(waiter)
@@ -123,7 +123,7 @@ impl MergeQueue {
         }
     }
 
-    /// Until when the waiters that accept strangers should wait for more of them.
+    /// Until when the waiters that accept disjoint ones should wait for more of them.
     pub(super) fn wait_until(&mut self) -> Option<tokio::time::Instant> {
         let size = self.waiters.iter().filter(|waiter| waiter.groups.is_some()).count();
         self.window.wait_until(size, &mut self.is_saturated)
@@ -146,8 +146,8 @@ impl MergeQueue {
     }
 
     /// Adds waiters to the running transactions in `ready`, and appends those that can begin now.
-    /// While `is_gathering`, those that accept strangers don't begin. No waiter overtakes one with
-    /// the same key. Waiters that have timed out or left are refused.
+    /// While `is_gathering`, those that accept disjoint ones don't begin. No waiter overtakes one
+    /// with the same key. Waiters that have timed out or left are refused.
     pub(super) fn take_ready(&mut self, ready: &mut Vec<Merged>, is_gathering: bool) {
         // The keys of the waiters that stay in the queue.
         let mut blocked = BTreeSet::new();
@@ -159,16 +159,17 @@ impl MergeQueue {
                 continue;
             }
 
-            // A transaction has one deadline, so a late waiter would make strangers time out.
+            // A transaction has one deadline, so a late waiter would make disjoint waiters time
+            // out.
             if waiter.deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10 {
                 waiter.groups = None;
             }
 
             let busy_keys: Vec<&Key> = waiter.keys.intersection(&self.busy).collect();
-            let is_stranger = busy_keys.is_empty();
+            let is_disjoint = busy_keys.is_empty();
             let index = if !waiter.keys.is_disjoint(&blocked) {
                 None
-            } else if !is_stranger {
+            } else if !is_disjoint {
                 // A later step could overtake a waiting write, which a plain command must not.
                 let first = if waiter.only_needs_order() { running } else { 0 };
                 let has_keys =
@@ -178,10 +179,10 @@ impl MergeQueue {
             } else if is_gathering && waiter.groups.is_some() {
                 None
             } else {
-                let shared = (running..ready.len()).find(|at| ready[*at].accepts_stranger(&waiter));
+                let shared = (running..ready.len()).find(|at| ready[*at].accepts_disjoint(&waiter));
                 Some(shared.unwrap_or(ready.len()))
             };
-            waiter.is_contended |= !is_stranger;
+            waiter.is_contended |= !is_disjoint;
 
             let Some(index) = index else {
                 blocked.extend(waiter.keys.iter().cloned());
@@ -199,7 +200,7 @@ impl MergeQueue {
                 ready.push(Merged::default());
             }
             let merged = &mut ready[index];
-            merged.has_strangers |= is_stranger && !merged.waiters.is_empty();
+            merged.has_disjoint |= is_disjoint && !merged.waiters.is_empty();
             self.busy.extend(waiter.keys.iter().cloned());
             merged.keys.extend(waiter.keys.iter().cloned());
             merged.waiters.push(waiter);
@@ -216,7 +217,7 @@ mod tests {
     use super::*;
 
     /// Queues a waiter for each word, and shows the transactions that begin. A letter is a key, and
-    /// a digit a group. A word without digits accepts no strangers.
+    /// a digit a group. A word without digits accepts no disjoint waiters.
     fn begun(words: &str, busy: &str, is_gathering: bool) -> Vec<String> {
         let keys = |word: &str| -> BTreeSet<Key> {
             word.matches(char::is_alphabetic).map(|key| Key::new(key).expect("a key")).collect()
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_share_a_transaction_only_if_they_need_the_same_groups() {
+    fn disjoint_waiters_share_a_transaction_only_if_they_need_the_same_groups() {
         assert_eq!(begun("ab12 cd13 ef12 gh123 ij", "", false), ["abef", "cd", "gh", "ij"]);
         assert_eq!(begun("a12 b12 c12 d12", "", false), ["abc", "d"]);
         assert_eq!(begun("ab12 bc13 de12", "", false), ["abc", "de"]);
