@@ -1,7 +1,8 @@
-//! Flushes and listings while a shard is lost.
+//! Flushes and listings while a shard is lost, or its keys have no owner.
 
 use rustix::process::Signal;
 
+use super::unfinished::hand_over;
 use super::{KEYS, cluster, fence, lose, replace};
 use crate::common::group::Group;
 use crate::common::resp::connect;
@@ -69,30 +70,52 @@ async fn an_open_flush_without_a_decision_deletes_no_key() {
     assert_eq!(lose_decision(false).await, format!(":{KEYS}"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
-async fn no_command_treats_the_keys_that_a_new_shard_awaits_as_absent() {
+/// Sends a command in a transaction while a new shard waits for its keys, and then restores those.
+/// Returns the reply, and that of a later `DBSIZE`.
+async fn during_replacement(command: &str) -> [String; 2] {
     let mut world = World::new();
     let ([mut red, _green], coordinator) = cluster(&mut world, [1, 1]).await;
     let url = &coordinator.url;
     world.sage(url, &["backup", "all.jsonl"]).await.exited(0);
 
-    // Green decides transactions without keys. Each command waits until red has its keys.
-    let counts = ["MULTI", "DBSIZE", "EXEC"];
-    let flush = ["MULTI", "FLUSHDB", "EXEC"];
-    for (lines, reply, left) in [(counts, format!("[:{KEYS}]"), KEYS), (flush, "[OK]".into(), 0)] {
-        lose(&mut red);
-        fence(&world, url, "red", None).await;
-        until("the new shard waits for its keys", async || {
-            let said = world.sage(url, &["status"]).await.stdout;
-            if said.contains("If `sage ring replace red` is not") { Ok(()) } else { Err(said) }
-        })
-        .await;
-        let mut client = connect(url);
-        client.send_pipeline(&lines).expect("sent");
-        replace(&world, url, "red --from all.jsonl --yes").await.exited(0);
+    // Green decides transactions without keys.
+    lose(&mut red);
+    fence(&world, url, "red", None).await;
+    until("the new shard waits for its keys", async || {
+        let said = world.sage(url, &["status"]).await.stdout;
+        if said.contains("If `sage ring replace red` is not") { Ok(()) } else { Err(said) }
+    })
+    .await;
 
-        assert_eq!(lines.map(|_| client.next())[2], reply);
-        assert_eq!(client.call("DBSIZE"), format!(":{left}"));
-    }
+    let mut client = connect(url);
+    client.send_pipeline(&["MULTI", command, "EXEC"]).expect("sent");
+    replace(&world, url, "red --from all.jsonl --yes").await.exited(0);
+    let [.., reply] = [(); 3].map(|()| client.next());
+    [reply, client.call("DBSIZE")]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_count_in_a_transaction_has_the_keys_that_a_new_shard_awaits() {
+    assert_eq!(during_replacement("DBSIZE").await, [format!("[:{KEYS}]"), format!(":{KEYS}")]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn keys_that_a_transaction_has_flushed_do_not_come_back_with_a_restore() {
+    assert_eq!(during_replacement("FLUSHDB").await, ["[OK]", ":0"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_flush_in_a_transaction_waits_for_keys_that_no_shard_serves() {
+    let mut world = World::new();
+    let ([red, green], coordinator) = cluster(&mut world, [1, 1]).await;
+    let target = green.status(0).await.expect("a status").group.expect("a shard");
+    let mut client = connect(&coordinator.url);
+    assert_eq!([client.call("MULTI"), client.call("FLUSHDB")], ["OK", "QUEUED"]);
+
+    // Green has begun no move in that entry, so red takes them back a little later.
+    hand_over(&red, target, 1).await;
+    assert_eq!([client.call("EXEC"), client.call("DBSIZE")], ["[OK]", ":0"]);
 }

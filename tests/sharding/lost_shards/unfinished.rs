@@ -7,6 +7,7 @@ use sagedb_protocol::moves::{MoveStep, Ranges};
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;
+use sagedb_types::ids::{GroupId, Index};
 
 use super::{KEYS, cluster, items, lose, replace};
 use crate::common::group::Group;
@@ -14,6 +15,21 @@ use crate::common::until::{TIMEOUT, until};
 use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 use crate::sharding::{group_of, key_in};
+
+/// Makes a shard hand all its ranges over, as it does just before the end of a move.
+pub(super) async fn hand_over(source: &Group, target: GroupId, started: Index) {
+    let peer = RpcTarget { url: source.url(0).into(), node: None, group: None };
+    let caller = Caller::new(Dialer::new(None), peer);
+    let call = async |request| caller.call(&request, Deadline::after(TIMEOUT)).await;
+    let Ok(Response::Identity(identity)) = call(Request::Identify).await else {
+        panic!("no reply")
+    };
+    let ranges = Ranges(identity.claim.expect("a claim").owned.clone());
+    let action = Action::Move(MoveStep::HandOver { target, started, ranges });
+    let reply =
+        call(Request::Propose { action, deadline: Deadline::after(TIMEOUT).to_wire() }).await;
+    assert!(matches!(reply, Ok(Response::Proposed(Ok((_, Outcome::Done))))), "{reply:?}");
+}
 
 /// Loses the deciding shard of a transaction whose decision only its leader has logged, and
 /// replaces it from the directory of its leader or of a follower. Returns what the command has
@@ -87,18 +103,7 @@ async fn keys_that_were_handed_over_to_the_lost_shard_survive_without_a_backup()
     let target = green.status(0).await.expect("a status").group.expect("a shard");
     lose(&mut green);
 
-    // Red hands all its ranges over, as it does just before the end of a move.
-    let peer = RpcTarget { url: red.url(0).into(), node: None, group: None };
-    let caller = Caller::new(Dialer::new(None), peer);
-    let call = async |request| caller.call(&request, Deadline::after(TIMEOUT)).await;
-    let Ok(Response::Identity(identity)) = call(Request::Identify).await else {
-        panic!("no reply")
-    };
-    let ranges = Ranges(identity.claim.expect("a claim").owned.clone());
-    let action = Action::Move(MoveStep::HandOver { target, started: 1000, ranges });
-    let reply =
-        call(Request::Propose { action, deadline: Deadline::after(TIMEOUT).to_wire() }).await;
-    assert!(matches!(reply, Ok(Response::Proposed(Ok((_, Outcome::Done))))), "{reply:?}");
+    hand_over(&red, target, 1000).await;
 
     replace(&world, url, "green --without-keys --yes").await.exited(0);
     until("red has its share again", async || {
