@@ -79,7 +79,11 @@ fn overwrite(url: &str, keys: usize, bytes: usize, written: &AtomicUsize) {
 
 /// Adds keys until the node uses 85 % of its limit between snapshots. Returns their number.
 async fn fill(world: &World, node: &Node, bytes: usize) -> usize {
-    let target = info(node, "maxmemory") / 100 * 85;
+    fill_to(85, world, node, bytes).await
+}
+
+async fn fill_to(percent: usize, world: &World, node: &Node, bytes: usize) -> usize {
+    let target = info(node, "maxmemory") / 100 * percent;
     let mut keys = 0;
     loop {
         until_snapshotting(world, false).await;
@@ -261,8 +265,9 @@ async fn a_nearly_full_leader_refuses_no_write_while_its_followers_catch_up() {
     })
     .await;
 
+    // The windows of four followers take up to 20 MiB, and this leaves 28.
     nodes[3..].iter_mut().for_each(Node::kill);
-    let keys = fill(&world, &nodes[0], LARGE_BYTES).await;
+    let keys = fill_to(78, &world, &nodes[0], LARGE_BYTES).await;
     for node in &mut nodes[3..] {
         node.start().expect("the node can be started");
     }

@@ -109,7 +109,9 @@ async fn nothing_changes_unless_exactly_the_named_shards_are_lost() {
     blue.kill_all();
     refuses("green --without-keys --yes", "shard blue is unavailable, too").await;
     blue.start_all();
-    blue.until_ready().await;
+    let key = key_in(&world, url, "blue").await;
+    until("the coordinator reaches blue", async || world.http.get(url, &key).await.check(200))
+        .await;
 
     refuses("green --without-keys --yes", "no new shard runs at").await;
     refuses(&format!("green={} --without-keys --yes", full.url(0)), "holds 1 keys").await;
