@@ -1,19 +1,23 @@
 //! The server's side of a connection.
 //!
-//! Calls run concurrently, and each reply is sent when its call ends. Above [`CALLS_IN_FLIGHT_MAX`]
-//! calls, or [`CALL_BYTES_IN_FLIGHT_MAX`], the server stops reading (backpressure). Invalid input,
-//! a call that panics, and a client disconnect all end the connection with its calls, but no other
-//! connection. The kernel notices clients that are gone without closing it. When the process stops,
-//! the server announces the first call that it will not serve, finishes the others within
-//! [`DRAIN_TIMEOUT`], and closes the connection.
+//! Calls run concurrently, and each reply is sent when its call ends. The writes of clients begin
+//! in the order in which they have arrived.
+//!
+//! Above [`CALLS_IN_FLIGHT_MAX`] calls, or [`CALL_BYTES_IN_FLIGHT_MAX`], the server stops reading
+//! (backpressure). Invalid input, a call that panics, and a client disconnect all end the
+//! connection with its calls, but no other connection. The kernel notices clients that are gone
+//! without closing it. When the process stops, the server announces the first call that it will not
+//! serve, finishes the others within [`DRAIN_TIMEOUT`], and closes the connection.
 //!
 //! A small query can have a large reply. If too many of those wait for the socket, a further one is
 //! discarded, and its query is executed again when there is memory for it.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use sagedb_base::limits::{
     BACKUP_TIMEOUT, CALL_BYTES_IN_FLIGHT_MAX, CALLS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, DRAIN_TIMEOUT,
     LINGER_MAX, WRITE_BATCH_BYTES,
@@ -318,7 +322,20 @@ impl<S: Service> RunningCalls<S> {
             }
         }
 
-        self.start(id, payload);
+        let bytes = payload.len();
+        let mut call = contained(self.call(id, payload));
+
+        // Tasks start in any order. But if a write has waited in the socket, its client may have
+        // timed out, and that client's next write may be right behind it. So a write runs here
+        // until it first waits, which is when it has its place in the executor's queue.
+        if kind == FrameKind::Write
+            && let Some(ended) = AssertUnwindSafe(&mut call).catch_unwind().now_or_never()
+        {
+            return ended.map_err(|_| io::Error::other("a call panicked"))?.map(drop);
+        }
+
+        self.bytes += bytes;
+        self.running.spawn(call);
         Ok(())
     }
 
@@ -330,14 +347,14 @@ impl<S: Service> RunningCalls<S> {
         });
     }
 
-    fn start(&mut self, id: u64, payload: Bytes) {
-        self.bytes += payload.len();
+    /// Executes a call, and queues its reply. Returns the length of its request, in bytes.
+    fn call(&self, id: u64, payload: Bytes) -> impl Future<Output = io::Result<usize>> + use<S> {
         let from = self.from;
         let service = Arc::clone(&self.service);
         let answers = self.answers.clone();
         let memory = Arc::clone(&self.memory);
 
-        self.running.spawn(contained(async move {
+        async move {
             let bytes = payload.len();
             let request = codec::decode(&payload, PAYLOAD_BYTES_MAX)
                 .map_err(|error| malformed(format!("the call is {error}")))?;
@@ -362,7 +379,7 @@ impl<S: Service> RunningCalls<S> {
             // The receiver is gone if the connection has ended.
             answers.send(ServerFrame::Answer(id, reply, permits)).await.ok();
             Ok(bytes)
-        }));
+        }
     }
 
     /// Handles a finished call. If it was malformed or panicked, the connection ends.

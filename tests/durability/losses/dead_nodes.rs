@@ -69,6 +69,31 @@ async fn jobs_stop_going_to_the_workers_of_a_dead_machine() {
 }
 
 #[tokio::test]
+async fn writes_that_wait_in_the_socket_of_a_leader_keep_their_order() {
+    let mut world = World::new();
+    let (mut nodes, leader) = start_nodes(&mut world).await;
+    let follower = nodes[(leader + 1) % 3].url.clone();
+    let leader = nodes[leader].process.as_mut().expect("it runs");
+
+    for round in 0..10 {
+        // The stall is too short for an election, or to count as a gap.
+        leader.signal(Signal::STOP);
+        let mut impatient = connect(&follower);
+        impatient.send(&format!("SET k{round} old"));
+        sleep(Duration::from_millis(100)).await;
+        drop(impatient);
+
+        let mut patient = connect(&follower);
+        patient.send(&format!("SET k{round} new"));
+        sleep(Duration::from_millis(20)).await;
+        leader.signal(Signal::CONT);
+
+        assert_eq!(patient.next(), "OK");
+        assert_eq!(patient.call(&format!("GET k{round}")), "new", "round {round}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_write_that_is_abandoned_in_a_failover_does_not_replace_a_newer_one() {
     for _ in 0..4 {
