@@ -169,6 +169,7 @@ impl<'a> TxnRetries<'a> {
             has_effects: false,
             is_trial: false,
             follows_waiting_writes: false,
+            vote_timeout: None,
             ts: None,
             instant: 0,
             now_us: 0,
@@ -249,6 +250,9 @@ pub(super) struct TxnAttempt {
     /// Whether the first step follows the earlier writes that wait for its keys in each group, and
     /// not only in the first one.
     pub(super) follows_waiting_writes: bool,
+    /// How long a nearby group may take for each phase before the decision, if not until the
+    /// deadline.
+    pub(super) vote_timeout: Option<Duration>,
     ts: Option<TimestampMs>,
     /// See [`TxnOperation::instant`].
     pub(super) instant: u32,
@@ -612,12 +616,16 @@ impl TxnAttempt {
         let request = Arc::new(TxnMessage { txn: self.id, subtxn, phase });
         let reply = pin!(self.dispatcher.send(group, &request, self.deadline));
 
-        if decides || !self.deadline.is_soft() {
+        if decides || (!self.deadline.is_soft() && self.vote_timeout.is_none()) {
             return reply.await;
         }
 
         // Before the decision, the transaction is not in doubt: it can abort.
+        let mut deadline = self.deadline.hard();
+        if let Some(nearby) = self.vote_timeout {
+            deadline = deadline.fixed().at_most(distance::timeout_of(group.id, nearby));
+        }
         let late = |_| Error::unavailable("the transaction was not decided in time");
-        within(self.deadline.hard(), reply).await.map_err(late)?
+        within(deadline, reply).await.map_err(late)?
     }
 }

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
+use std::time::Duration;
 
 use redis::{Commands, cmd, pipe};
 use rustix::process::Signal;
+use tokio::time::sleep;
 
 use crate::common::group::Group;
 use crate::common::node::Node;
@@ -228,6 +230,48 @@ async fn commands_that_need_no_failed_shard_succeed() {
         let pop = format!("LMPOP 3 {red} {green} {blue} LEFT");
         assert_eq!(client.call(&pop), format!("[{green} [job]]"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_transaction_succeeds_if_one_that_shares_its_commit_gets_no_vote() {
+    let mut world = World::new();
+    let (groups, coordinator) = world.cluster([3, 3, 3]).await;
+    let mut shards = Vec::new();
+    for (group, name) in groups.into_iter().zip(["red", "green", "blue"]) {
+        let id = group.until_all_vote().await[0].group;
+        let key = key_in(&world, &coordinator.url, name).await;
+        shards.push((id, group.leader().await, key, group));
+    }
+    shards.sort_by_key(|(id, ..)| *id);
+    let [(_, leader, first, deciding), (_, _, second, _), (_, stuck_leader, third, stuck)] =
+        &mut shards[..]
+    else {
+        panic!("three shards");
+    };
+    let [one, other] = ["one", "other"].map(|name| format!("{{{first}}}{name}"));
+    let opening = format!("MSET {one} 0 {second} 0 {third} 0");
+    assert_eq!(connect(&coordinator.url).call(&opening), "OK");
+
+    // Two transactions without a common key queue behind a third, and so begin together.
+    deciding.signal(*leader, Signal::STOP);
+    let mut blocker = connect(&coordinator.url);
+    blocker.send(&format!("MSET {one} 1 {other} 1 {{{second}}}blocker 1"));
+    sleep(Duration::from_millis(50)).await;
+    let [mut healthy, _failing] = [[&one, &*second], [&other, &*third]].map(|[own, far]| {
+        let mut client = connect(&coordinator.url);
+        let lines = ["MULTI", &format!("SET {own} 2"), &format!("SET {far} 2"), "EXEC"];
+        client.send_pipeline(&lines).expect("sent");
+        client
+    });
+    sleep(Duration::from_millis(50)).await;
+
+    // That leader still executes steps, but can't commit its vote.
+    for follower in stuck.others(*stuck_leader) {
+        stuck.signal(follower, Signal::STOP);
+    }
+    deciding.signal(*leader, Signal::CONT);
+    assert_eq!([(); 4].map(|()| healthy.next()), ["OK", "QUEUED", "QUEUED", "[OK OK]"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

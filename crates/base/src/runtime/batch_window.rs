@@ -4,13 +4,13 @@
 //! A batch costs its messages, syncs and wake-ups once, however many requests it has. Clients that
 //! wait for a reply before they send the next request tend to form two cohorts that are served
 //! alternately, so that each batch has less than half of the requests. So a batch waits until it
-//! has three quarters of the requests that were queued or in flight lately, and the cohorts merge.
+//! has most of the requests that were queued or in flight lately, and the cohorts merge.
 //! The other cohort needs its commit, and about as long again for its replies and next requests. So
 //! the timeout is twice the latency of the last commit, which grows with the load.
 //!
 //! Waiting pays only if the CPU is saturated; otherwise a batch starts at once. It also does not
-//! pay for requests in flight that take longer than the wait: after a wait without success, only
-//! the size of recent batches counts for a while.
+//! pay for requests in flight that take longer than the wait, so a window may
+//! [back off](Policy::backoff_batches).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,14 +21,34 @@ use tokio::time::Instant;
 
 /// A batch never waits to become larger than this.
 const SMALL_BATCH: usize = 4;
-/// The bounds of the timeout for more requests.
+/// The shortest timeout for more requests.
 const TIMEOUT_MIN: Duration = Duration::from_millis(6);
-const TIMEOUT_MAX: Duration = Duration::from_millis(30);
-/// For this many batches after a wait without success, requests in flight don't count.
-const BACKOFF_BATCHES: u32 = 64;
+
+/// How hard a window tries to fill its batches.
+#[derive(Clone, Copy, Debug)]
+pub struct Policy {
+    /// A batch may lack one in this many of the recent requests.
+    pub missing_divisor: usize,
+    /// The longest timeout for more requests.
+    pub timeout_max: Duration,
+    /// For this many batches after a wait without success, requests in flight don't count.
+    pub backoff_batches: u32,
+}
+
+impl Policy {
+    /// For the entries of a log.
+    pub const ENTRIES: Self =
+        Self { missing_divisor: 4, timeout_max: Duration::from_millis(30), backoff_batches: 64 };
+
+    /// For cross-shard transactions, each of which costs several entries. There is no backoff,
+    /// because unshared transactions are so slow that the next wait would time out, too.
+    pub const TRANSACTIONS: Self =
+        Self { missing_divisor: 8, timeout_max: Duration::from_millis(60), backoff_batches: 0 };
+}
 
 /// The recent number of concurrent writes.
 pub struct BatchWindow {
+    policy: Policy,
     in_flight: Arc<AtomicUsize>,
     /// How long the last batch was in flight.
     latency: Arc<Mutex<Duration>>,
@@ -57,8 +77,8 @@ impl Drop for InFlight {
 
 impl BatchWindow {
     /// A window that counts the requests in flight in `in_flight`.
-    pub fn new(in_flight: Arc<AtomicUsize>) -> Self {
-        Self { in_flight, latency: Arc::default(), concurrent: 0, backoff: 0, end: None }
+    pub fn new(policy: Policy, in_flight: Arc<AtomicUsize>) -> Self {
+        Self { policy, in_flight, latency: Arc::default(), concurrent: 0, backoff: 0, end: None }
     }
 
     /// Counts requests as in flight.
@@ -77,11 +97,11 @@ impl BatchWindow {
     pub fn wait_until(&mut self, size: usize, may_wait: impl FnOnce() -> bool) -> Option<Instant> {
         let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
         self.concurrent = self.concurrent.max(size + in_flight);
-        let enough = self.concurrent - self.concurrent / 4;
+        let enough = self.concurrent - self.concurrent / self.policy.missing_divisor;
 
         if size > 0 && enough > SMALL_BATCH && size < enough && may_wait() {
             let now = Instant::now();
-            let timeout = (*self.latency.lock() * 2).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+            let timeout = (*self.latency.lock() * 2).clamp(TIMEOUT_MIN, self.policy.timeout_max);
             let end = *self.end.get_or_insert(now + timeout);
             if now < end {
                 return self.end;
@@ -89,7 +109,7 @@ impl BatchWindow {
 
             // The wait has timed out, so the estimate was too high.
             self.concurrent = size;
-            self.backoff = BACKOFF_BATCHES + 1;
+            self.backoff = self.policy.backoff_batches + 1;
         }
 
         // The batch starts. The estimate decays, so that it follows a falling load.
@@ -106,7 +126,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn on_a_saturated_cpu_a_batch_waits_for_most_of_the_recent_clients() {
-        let mut window = BatchWindow::new(Arc::default());
+        let mut window = BatchWindow::new(Policy::ENTRIES, Arc::default());
         assert_eq!(window.wait_until(4, || true), None, "there were no other clients");
         assert_eq!(window.wait_until(1, || true), None, "there are too few");
         assert_eq!(window.wait_until(32, || true), None);
@@ -117,10 +137,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_stay_in_flight_are_waited_for_only_now_and_then() {
-        let mut window = BatchWindow::new(Arc::default());
+        let mut window = BatchWindow::new(Policy::ENTRIES, Arc::default());
         let _stuck = window.track(64);
         let mut waits = 0;
-        for _ in 0..2 * BACKOFF_BATCHES {
+        for _ in 0..2 * Policy::ENTRIES.backoff_batches {
             while let Some(end) = window.wait_until(20, || true) {
                 tokio::time::sleep_until(end).await;
                 waits += 1;
@@ -130,10 +150,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn slow_transactions_do_not_make_the_next_ones_start_alone() {
+        let mut window = BatchWindow::new(Policy::TRANSACTIONS, Arc::default());
+        let _slow = window.track(20);
+        let end = window.wait_until(3, || true).unwrap();
+        tokio::time::sleep_until(end).await;
+        assert_eq!(window.wait_until(3, || true), None);
+        assert!(window.wait_until(1, || true).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_timeout_follows_the_latency_of_commits() {
         for milliseconds in [[1, 6], [10, 20], [5000, 30]] {
             let [latency, timeout] = milliseconds.map(Duration::from_millis);
-            let mut window = BatchWindow::new(Arc::default());
+            let mut window = BatchWindow::new(Policy::ENTRIES, Arc::default());
             let first = window.track(20);
             let _second = window.track(20);
             tokio::time::advance(latency).await;

@@ -39,7 +39,7 @@ use openraft::type_config::TypeConfigExt;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
-use sagedb_base::runtime::batch_window::BatchWindow;
+use sagedb_base::runtime::batch_window::{BatchWindow, Policy};
 use sagedb_base::runtime::cpu_pressure;
 use sagedb_protocol::command::{Action, Batch, Outcome};
 use sagedb_protocol::cross_shard::{Decision, Holder, StepReply};
@@ -159,7 +159,7 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
         executor: Executor::new(host::random(), Some(replica.changes.history()))
             .with_samples(replica.workload.samples.clone())
             .with_pollers(Arc::<Mailboxes>::clone(&replica.mailboxes)),
-        window: BatchWindow::new(Arc::clone(&replica.counters.proposals)),
+        window: BatchWindow::new(Policy::ENTRIES, Arc::clone(&replica.counters.proposals)),
         chain: new_chain(),
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),

@@ -61,8 +61,8 @@ pub(super) const UNITS_MAX: usize = 64;
 /// After this many attempts, disjoint waiters part, and units that only need their order go run by
 /// run.
 const OPTIONAL_ATTEMPTS_MAX: usize = 4;
-/// Disjoint waiters also part if their steps take this long, as when one of their keys stays
-/// locked.
+/// Disjoint waiters also part if they wait this long for leaders, steps or a vote, as when one of
+/// their keys stays locked, or one of their groups is silent.
 const DISJOINT_TIME_MAX: Duration = Duration::from_millis(250);
 /// Disjoint waiters with more keys make no trial, because some other transaction would have one of
 /// them.
@@ -120,8 +120,7 @@ impl Merger {
             .collect::<BTreeSet<_>>();
         let count = units.len();
         let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
-        let groups = self.groups_for_sharing(&units);
-        let may_share = groups.is_some();
+        let deciding = self.deciding_for_sharing(&units);
 
         {
             let mut queue = self.queue.lock();
@@ -133,7 +132,7 @@ impl Merger {
                 units,
                 purpose,
                 keys,
-                groups,
+                deciding,
                 is_contended: is_blocked,
                 deadline,
                 queued_at: host::now(),
@@ -142,9 +141,10 @@ impl Merger {
                 sender,
             });
             // A blocked waiter is picked up when a running transaction takes more units, or ends.
-            if !is_blocked {
+            // But it may be the one for which others wait.
+            if !is_blocked || queue.timer.is_some() {
                 let is_gathering = self.gather(&mut queue);
-                if !(is_gathering && may_share) {
+                if !is_gathering || (deciding.is_none() && !is_blocked) {
                     self.start(&mut queue, Vec::new(), is_gathering);
                 }
             }
@@ -162,9 +162,9 @@ impl Merger {
         replies.unwrap_or_else(stopped)
     }
 
-    /// The groups of some units, unless those could hold up disjoint ones: with steps of their own,
-    /// or by waiting for a leader.
-    fn groups_for_sharing(&self, units: &[Unit]) -> Option<BTreeSet<GroupId>> {
+    /// The deciding group of some units, unless those could hold up disjoint ones: with steps of
+    /// their own, or by waiting for a leader.
+    fn deciding_for_sharing(&self, units: &[Unit]) -> Option<GroupId> {
         let ring = self.dispatcher.ring.active().ok()?;
         let have_leaders = ring.groups.iter().all(|group| group.leader().is_some());
         let watches = |unit: &Unit| matches!(unit, Unit::Exec(exec) if !exec.watched.is_empty());
@@ -184,19 +184,23 @@ impl Merger {
             }
             groups.extend(first);
         }
-        Some(groups)
+        groups.first().copied()
     }
 
     /// Whether waiters should wait for more disjoint waiters. A timer ends that wait.
     fn gather(self: &Arc<Self>, queue: &mut MergeQueue) -> bool {
-        let Some(until) = queue.wait_until() else { return false };
-        if queue.timer.replace(until) != Some(until) {
+        let until = queue.wait_until();
+        let earlier = mem::replace(&mut queue.timer, until);
+        let Some(until) = until else { return false };
+
+        if earlier != Some(until) {
             let merger = Arc::clone(self);
             runtime::spawn(async move {
                 sleep_until(until).await;
                 let mut queue = merger.queue.lock();
-                let is_gathering = merger.gather(&mut queue);
-                merger.start(&mut queue, Vec::new(), is_gathering);
+                if queue.timer == Some(until) {
+                    merger.advance(&mut queue, Vec::new());
+                }
             });
         }
         true
@@ -204,7 +208,7 @@ impl Merger {
 
     /// Starts the transactions that are ready. Returns those of `running`, with more waiters.
     fn advance(self: &Arc<Self>, queue: &mut MergeQueue, running: Vec<Merged>) -> Vec<Merged> {
-        let is_gathering = !queue.waiters.is_empty() && self.gather(queue);
+        let is_gathering = self.gather(queue);
         self.start(queue, running, is_gathering)
     }
 
@@ -220,7 +224,8 @@ impl Merger {
 
         for mut merged in running.split_off(count) {
             let merger = Arc::clone(self);
-            let in_flight = queue.window.track(merged.waiters.len());
+            let sharing = merged.waiters.iter().filter(|waiter| waiter.deciding.is_some());
+            let in_flight = queue.window.track(sharing.count());
             runtime::spawn(async move {
                 merger.run(&mut merged).await;
 
@@ -253,7 +258,7 @@ impl Merger {
             }
             Err(_) if merged.has_disjoint => {
                 for waiter in &mut waiters {
-                    waiter.groups = None;
+                    waiter.deciding = None;
                 }
                 return self.queue.lock().put_back(&mut waiters, 0);
             }
@@ -312,14 +317,15 @@ impl Merger {
             }
             let is_first = attempt == 0;
             memory.reserve(deadline).await?;
-            let mut transaction = attempts.begin().await?;
+            let time_max = merged.has_disjoint.then_some(DISJOINT_TIME_MAX);
+            let mut transaction = limit(time_max, attempts.begin()).await?;
             let group = transaction.id.decides.0;
 
             transaction.follows_waiting_writes = has_plain_units;
+            transaction.vote_timeout = time_max;
             if is_first && may_try(merged) {
                 transaction.allow_trial();
             }
-            let time_max = merged.has_disjoint.then(|| distance::timeout(DISJOINT_TIME_MAX));
 
             // Take more waiters only while all groups have leaders. A new waiter may need another
             // group, and all others would have to wait for that group, too.
@@ -359,12 +365,7 @@ impl Merger {
                 }
                 Ok(replies)
             };
-            let executed = match time_max {
-                Some(time) => timeout(time, executed).await.unwrap_or_else(|_| {
-                    Err(Error::unavailable("the keys of another client are locked").into())
-                }),
-                None => executed.await,
-            };
+            let executed = limit(time_max, executed).await;
             diagnosis.suspect = program.suspect;
             if program.needs_recheck {
                 checks.fill(None);
@@ -414,6 +415,16 @@ impl Merger {
         }
         stop
     }
+}
+
+/// Fails if `work` takes longer than `time_max`, or longer still with distant nodes or slow disks.
+async fn limit<T, E: From<Error>>(
+    time_max: Option<Duration>,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    let Some(nearby) = time_max else { return work.await };
+    let late = |_| Err(Error::unavailable("the transaction of another client is delayed").into());
+    timeout(distance::timeout(nearby), work).await.unwrap_or_else(late)
 }
 
 /// Whether a trial is likely to find all keys unlocked.

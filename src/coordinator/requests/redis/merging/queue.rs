@@ -1,7 +1,7 @@
 //! Decides which waiting units share a transaction, and when it begins.
 //!
 //! Waiters with a common key share one, because they would otherwise wait for each other's locks.
-//! *Disjoint* waiters have no common key, but the same groups. They share one if they begin
+//! *Disjoint* waiters have no common key, but the same deciding group. They share one if they begin
 //! together, which saves messages. On a saturated CPU, they [wait](BatchWindow) for each other.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WRITE_BYTES_MAX};
 use sagedb_base::presence::{ClientLeft, Presence};
-use sagedb_base::runtime::batch_window::BatchWindow;
+use sagedb_base::runtime::batch_window::{BatchWindow, Policy};
 use sagedb_base::runtime::cpu_pressure;
 use sagedb_protocol::redis::{RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
@@ -35,8 +35,8 @@ pub(super) struct TxnWaiter {
     pub(super) purpose: Purpose,
     /// Their declared keys.
     pub(super) keys: BTreeSet<Key>,
-    /// The groups of those keys, if the waiter may share a transaction with disjoint waiters.
-    pub(super) groups: Option<BTreeSet<GroupId>>,
+    /// The group that would decide its own transaction, if it may share one with disjoint waiters.
+    pub(super) deciding: Option<GroupId>,
     /// Whether another waiter of this coordinator has had one of those keys at the same time.
     pub(super) is_contended: bool,
     pub(super) deadline: Deadline,
@@ -88,17 +88,21 @@ impl Merged {
             && all().map(|queued| queued.bytes).sum::<usize>() <= WRITE_BYTES_MAX
     }
 
-    /// The same for a waiter with one of its keys.
+    /// The same for a waiter with one of its keys. It must not bring disjoint waiters another
+    /// deciding group.
     fn accepts_contender(&self, waiter: &TxnWaiter) -> bool {
-        if self.has_disjoint { self.accepts_disjoint(waiter) } else { self.accepts(waiter) }
+        (!self.has_disjoint || waiter.deciding >= self.deciding()) && self.accepts(waiter)
     }
 
-    /// The same for a disjoint waiter. With the same groups, no failure of a group affects only one
-    /// of them.
+    /// The same for a disjoint waiter. If the deciding group fails, the transaction is in doubt, so
+    /// the waiter must need that group anyway. If another one fails, the waiters can still part.
     fn accepts_disjoint(&self, waiter: &TxnWaiter) -> bool {
-        waiter.groups.is_some()
-            && self.waiters.iter().all(|other| other.groups == waiter.groups)
-            && self.accepts(waiter)
+        waiter.deciding.is_some() && waiter.deciding == self.deciding() && self.accepts(waiter)
+    }
+
+    /// The group with the lowest id, if all waiters accept disjoint ones.
+    fn deciding(&self) -> Option<GroupId> {
+        self.waiters.iter().map(|waiter| waiter.deciding).min().flatten()
     }
 }
 
@@ -108,7 +112,7 @@ pub(super) struct MergeQueue {
     pub(super) busy: BTreeSet<Key>,
     pub(super) window: BatchWindow,
     is_saturated: Box<dyn FnMut() -> bool + Send>,
-    /// When the last timer for the window ends.
+    /// When the wait for more waiters ends, if there is one.
     pub(super) timer: Option<tokio::time::Instant>,
 }
 
@@ -117,7 +121,7 @@ impl MergeQueue {
         Self {
             waiters: VecDeque::new(),
             busy: BTreeSet::new(),
-            window: BatchWindow::new(Arc::default()),
+            window: BatchWindow::new(Policy::TRANSACTIONS, Arc::default()),
             is_saturated: Box::new(cpu_pressure::detector()),
             timer: None,
         }
@@ -125,8 +129,14 @@ impl MergeQueue {
 
     /// Until when the waiters that accept disjoint ones should wait for more of them.
     pub(super) fn wait_until(&mut self) -> Option<tokio::time::Instant> {
-        let size = self.waiters.iter().filter(|waiter| waiter.groups.is_some()).count();
-        self.window.wait_until(size, &mut self.is_saturated)
+        let sharing = self.waiters.iter().filter(|waiter| waiter.deciding.is_some());
+
+        // The wait begins only when one of them could begin. Blocked ones will follow it.
+        let is_ready = |waiter: &TxnWaiter| waiter.keys.is_disjoint(&self.busy);
+        if self.timer.is_none() && !sharing.clone().any(is_ready) {
+            return None;
+        }
+        self.window.wait_until(sharing.count(), &mut self.is_saturated)
     }
 
     /// Keeps only the first `kept` units of a transaction. Waiters without any of those return to
@@ -162,7 +172,7 @@ impl MergeQueue {
             // A transaction has one deadline, so a late waiter would make disjoint waiters time
             // out.
             if waiter.deadline.left() < REQUEST_TIMEOUT_DEFAULT * 9 / 10 {
-                waiter.groups = None;
+                waiter.deciding = None;
             }
 
             let busy_keys: Vec<&Key> = waiter.keys.intersection(&self.busy).collect();
@@ -176,7 +186,7 @@ impl MergeQueue {
                     |merged: &Merged| busy_keys.iter().all(|key| merged.keys.contains(*key));
                 (first..ready.len())
                     .find(|at| has_keys(&ready[*at]) && ready[*at].accepts_contender(&waiter))
-            } else if is_gathering && waiter.groups.is_some() {
+            } else if is_gathering && waiter.deciding.is_some() {
                 None
             } else {
                 let shared = (running..ready.len()).find(|at| ready[*at].accepts_disjoint(&waiter));
@@ -229,7 +239,6 @@ mod tests {
             let (sender, receiver) = oneshot::channel();
             receivers.push(receiver);
             let digits = word.chars().filter_map(|digit| digit.to_digit(10));
-            let groups: BTreeSet<GroupId> = digits.map(|id| GroupId(id.into())).collect();
             queue.waiters.push_back(TxnWaiter {
                 client: Arc::clone(&client),
                 presence: None,
@@ -237,7 +246,7 @@ mod tests {
                 bytes: 0,
                 purpose: Purpose::Atomicity,
                 keys: keys(word),
-                groups: Some(groups).filter(|groups| !groups.is_empty()),
+                deciding: digits.min().map(|id| GroupId(id.into())),
                 is_contended: false,
                 deadline: Deadline::after(Duration::from_secs(60)),
                 queued_at: host::now(),
@@ -253,11 +262,12 @@ mod tests {
     }
 
     #[test]
-    fn disjoint_waiters_share_a_transaction_only_if_they_need_the_same_groups() {
-        assert_eq!(begun("ab12 cd13 ef12 gh123 ij", "", false), ["abef", "cd", "gh", "ij"]);
+    fn disjoint_waiters_share_a_transaction_only_if_they_have_the_same_deciding_group() {
+        assert_eq!(begun("ab12 cd23 ef13 gh123 ij", "", false), ["abefgh", "cd", "ij"]);
         assert_eq!(begun("a12 b12 c12 d12", "", false), ["abc", "d"]);
-        assert_eq!(begun("ab12 bc13 de12", "", false), ["abc", "de"]);
-        assert_eq!(begun("ab12 de12 bc13 ef", "", false), ["abde"]);
+        assert_eq!(begun("ab23 bc12 de23", "", false), ["abc", "de"]);
+        assert_eq!(begun("ab23 de23 bc12 ef", "", false), ["abde"]);
+        assert_eq!(begun("ab12 de13 bc23", "", false), ["abcde"]);
     }
 
     #[test]
