@@ -143,7 +143,7 @@ impl Batches {
                 | Action::Expire
                 | Action::OpenSession { .. }
         );
-        if is_alone || self.sealed.values().next().is_some() {
+        if is_alone || self.may_change_sealed(&command.action) {
             self.close();
         }
 
@@ -154,6 +154,15 @@ impl Batches {
             self.close();
         }
         (index, outcome)
+    }
+
+    fn may_change_sealed(&self, action: &Action) -> bool {
+        if self.sealed.is_empty() {
+            return false;
+        }
+
+        let is_sealed = |key| self.sealed.get(key).is_some();
+        action.txn_step().is_none() || self.tip.finished_by(action).iter().any(is_sealed)
     }
 
     /// Makes later changes of these keys go to a later batch.

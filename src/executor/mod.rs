@@ -507,9 +507,7 @@ impl Executor {
             {
                 Executed::Waiting(Wait::Indexer)
             }
-            Job::Action(action) if self.is_slow(inputs, work::of_action(self.state(), action)) => {
-                Executed::Slow
-            }
+            Job::Action(action) if self.is_slow_action(inputs, action) => Executed::Slow,
             Job::Action(action) => {
                 if let Some(lock) = self.flush_before(action) {
                     return Executed::Blocked(vec![lock]);
@@ -639,6 +637,16 @@ impl Executor {
     /// Whether merging the overlay, and this much more [work], needs another thread.
     fn is_slow(&self, inputs: &Inputs, more: usize) -> bool {
         inputs.limit.is_inline() && self.batches.tip.merge_work() + more > INLINE_WORK_MAX
+    }
+
+    /// Whether an action needs another thread.
+    fn is_slow_action(&self, inputs: &Inputs, action: &Action) -> bool {
+        let work = work::of_action(self.state(), action);
+        if self.batches.tip.needs_merge(action) {
+            self.is_slow(inputs, work)
+        } else {
+            inputs.limit.is_inline() && work > INLINE_WORK_MAX
+        }
     }
 
     /// A command at the current time.

@@ -354,15 +354,16 @@ impl Executor {
             return Executed::Unlogged(index, Outcome::Applied(applied));
         }
 
-        let (work, is_flush) = match self.subtxns.get(txn) {
+        let (work, is_flush, is_overlaid) = match self.subtxns.get(txn) {
             Some(held) => {
                 let work = held.locked.len() + held.writes.effects().len() + self.flush_work(held);
-                (work, held.flushed().next().is_some())
+                let is_overlaid = self.batches.tip.overlays_any(&held.locked);
+                (work, held.flushed().next().is_some(), is_overlaid)
             }
-            None => (0, false),
+            None => (0, false, false),
         };
         let is_too_large = inputs.limit.is_inline() && work > INLINE_WORK_MAX;
-        let merges_overlay = is_flush || *phase == Phase::Prepare;
+        let merges_overlay = is_flush || (is_overlaid && *phase == Phase::Prepare);
         if is_too_large || (merges_overlay && self.is_slow(inputs, work)) {
             return Executed::Slow;
         }

@@ -1,21 +1,25 @@
 //! The state that jobs execute on: the applied state plus all batches in flight.
 //!
 //! A clone of the state would do, but each write would copy a path of the shared map. So commits,
-//! which are nearly all commands, put their items into an *overlay*, and the map below it is
-//! borrowed from the applied state, only while jobs execute. Any other command *merges* the overlay
-//! into the clone, and changes that with the code of [`store::apply`](crate::store::apply). So ring
-//! steps, expiry and two-phase commit need no overlay of their own.
+//! also those of prepared transactions, put their items into an *overlay*, and the map below it is
+//! borrowed from the applied state, only while jobs execute. Any other command that uses items
+//! *merges* the overlay into the clone, and changes that with the code of
+//! [`store::apply`](crate::store::apply). So ring steps and expiry need no overlay of their own.
 
+use std::collections::BTreeSet;
 use std::mem;
 
-use keyspace::KeyMap;
+use keyspace::{Effect, KeyMap};
 use sagedb_protocol::command::{Action, BatchId, Outcome, RaftCommand};
-use sagedb_protocol::cross_shard::Decision;
+use sagedb_protocol::cross_shard::{Decision, TxnStep};
+use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::{Index, LogId, NodeId};
 use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 
-use crate::store::apply::{apply_command, apply_without_items, set_item, work};
+use crate::store::apply::{
+    apply_command, apply_without_items, finish_without_items, plain_commit, set_item, work,
+};
 use crate::store::history::SharedHistory;
 use crate::store::map::Map;
 use crate::store::state::State;
@@ -149,10 +153,46 @@ impl Tip {
 
     /// Applies any command.
     pub(super) fn apply(&mut self, command: &RaftCommand) -> Outcome {
-        self.merge();
+        if let Some(prepared) = finish_without_items(&mut self.state, command) {
+            for effect in prepared.effects.iter().filter(|effect| !effect.op.is_signal()) {
+                self.apply_to_overlay(effect, prepared.ts);
+            }
+            return Outcome::Done;
+        }
+
+        if self.needs_merge(&command.action) {
+            self.merge();
+        }
         let index = self.index();
         self.merged.extend(self.finished_by(&command.action).into_iter().map(|key| (index, key)));
         apply_command(&mut self.state, command)
+    }
+
+    fn apply_to_overlay(&mut self, effect: &Effect, ts: TimestampMs) {
+        // The item leaves the overlay, so that a collection without other owners is not copied.
+        let input = match self.overlay.get_mut(&effect.key) {
+            Some((_, item)) if *effect.input() == effect.key => item.take(),
+            Some(_) | None => self.item(effect.input()),
+        };
+        self.overlay.insert(effect.key.clone(), (self.index(), effect.apply(input, ts)));
+    }
+
+    /// Whether an action needs the newest items in the map.
+    pub(super) fn needs_merge(&self, action: &Action) -> bool {
+        match action {
+            // See `State::is_undecided`.
+            Action::Prepare(_, prepared) => self.overlays_any(&prepared.read),
+            Action::EndTxn(step) | Action::EndTxnAfter(step, _) => {
+                matches!(step, TxnStep::Finish { decision: Decision::Commit, .. })
+                    && plain_commit(&self.state, action).is_none()
+            }
+            _ => true,
+        }
+    }
+
+    /// Whether the overlay has one of these keys.
+    pub(super) fn overlays_any(&self, keys: &BTreeSet<Key>) -> bool {
+        keys.iter().any(|key| self.overlay.get(key).is_some())
     }
 
     /// Moves all items of the overlay into the state.

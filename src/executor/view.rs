@@ -70,7 +70,7 @@ pub(super) enum ViewRole<'a> {
 /// A state as one request may see it.
 pub(super) struct View<'a> {
     pub(super) state: &'a State,
-    /// Set if `state` belongs to the tip. No item of the overlay is locked by a prepared
+    /// Set if `state` belongs to the tip. No item of the overlay has the read lock of a prepared
     /// transaction.
     pub(super) tip: Option<&'a Tip>,
     pub(super) role: ViewRole<'a>,

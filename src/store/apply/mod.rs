@@ -24,7 +24,7 @@ use keyspace::{Effect, KeptPop};
 use sagedb_base::metadata::ClusterMetadata;
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{Action, Commit, Outcome, RaftCommand, Refusal};
-use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
+use sagedb_protocol::cross_shard::{Decision, Prepared, TxnId, TxnStep};
 use sagedb_protocol::log::{Entry, Payload, StoredMembership};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::item::Item;
@@ -185,6 +185,11 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
         planted::bug(Bug::TornTxn) && effects.len() > 1 && planted::tears(state.next_index());
     let effects = if is_torn { &effects[..effects.len() - 1] } else { &effects[..] };
 
+    apply_effects(state, effects, ts);
+    apply_records(state, commit);
+}
+
+fn apply_effects(state: &mut State, effects: &[Effect], ts: TimestampMs) {
     for run in effects.chunk_by(|one, next| is_span_deletion(one) == is_span_deletion(next)) {
         if run.first().is_some_and(is_span_deletion) {
             effects::delete_span(state, run, ts);
@@ -199,8 +204,6 @@ fn apply_commit(state: &mut State, commit: &Commit, ts: TimestampMs) {
             }
         }
     }
-
-    apply_records(state, commit);
 }
 
 /// Applies a commit to everything but the items. The executor keeps those in an overlay, and may
@@ -209,14 +212,41 @@ pub(crate) fn apply_without_items(state: &mut State, command: &RaftCommand) {
     advance_clocks(state, command);
 
     if let Action::Commit(commit) = &command.action {
-        for effect in &commit.effects {
-            if matches!(effect.op, EffectOp::Delete) {
-                effects::raise_floor(state, effect);
-            }
-        }
+        raise_floors(state, &commit.effects);
         apply_records(state, commit);
     } else if let Action::Acknowledge(writes) = &command.action {
         acknowledge(state, writes);
+    }
+}
+
+/// The prepared transaction that an action commits, if its effects change only their own keys.
+pub(crate) fn plain_commit(state: &State, action: &Action) -> Option<TxnId> {
+    let &TxnStep::Finish { txn, decision: Decision::Commit } = action.txn_step()? else {
+        return None;
+    };
+
+    let is_flush = state.open_txns.prepared(&txn)?.flushed().next().is_some();
+    let is_plain = !is_flush && state.lost.is_none() && !replacement::is_fenced(state, action);
+    is_plain.then_some(txn)
+}
+
+/// As [`apply_without_items`], for a [`plain_commit`]. Returns the transaction's effects. Any other
+/// command changes nothing.
+pub(crate) fn finish_without_items(
+    state: &mut State,
+    command: &RaftCommand,
+) -> Option<Arc<Prepared>> {
+    let txn = plain_commit(state, &command.action)?;
+    advance_clocks(state, command);
+
+    let prepared = state.open_txns.finish(txn)?;
+    raise_floors(state, &prepared.effects);
+    Some(prepared)
+}
+
+fn raise_floors(state: &mut State, effects: &[Effect]) {
+    for effect in effects.iter().filter(|effect| matches!(effect.op, EffectOp::Delete)) {
+        effects::raise_floor(state, effect);
     }
 }
 
@@ -278,9 +308,7 @@ pub(crate) fn finish(state: &mut State, txn: TxnId, decision: Decision) {
     let Some(prepared) = state.open_txns.finish(txn) else { return };
     let is_dropped = planted::bug(Bug::DropPart) && planted::tears(state.next_index());
     if decision == Decision::Commit && !is_dropped {
-        for effect in &prepared.effects {
-            effects::apply(state, effect, prepared.ts);
-        }
+        apply_effects(state, &prepared.effects, prepared.ts);
     }
 }
 
