@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redis::{Commands, cmd, pipe};
 use rustix::process::Signal;
+use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use tokio::time::sleep;
 
 use crate::common::group::Group;
@@ -253,10 +254,11 @@ async fn a_transaction_succeeds_if_one_that_shares_its_commit_gets_no_vote() {
     let opening = format!("MSET {one} 0 {second} 0 {third} 0");
     assert_eq!(connect(&coordinator.url).call(&opening), "OK");
 
-    // Two transactions without a common key queue behind a third, and so begin together.
+    // Two transactions without a common key queue behind a large one, and so begin together.
     deciding.signal(*leader, Signal::STOP);
     let mut blocker = connect(&coordinator.url);
-    blocker.send(&format!("MSET {one} 1 {other} 1 {{{second}}}blocker 1"));
+    let large = "x".repeat(300_000);
+    blocker.send(&format!("MSET {one} 1 {other} 1 {{{second}}}blocker {large}"));
     sleep(Duration::from_millis(50)).await;
     let [mut healthy, _failing] = [[&one, &*second], [&other, &*third]].map(|[own, far]| {
         let mut client = connect(&coordinator.url);
@@ -271,6 +273,9 @@ async fn a_transaction_succeeds_if_one_that_shares_its_commit_gets_no_vote() {
         stuck.signal(follower, Signal::STOP);
     }
     deciding.signal(*leader, Signal::CONT);
+
+    // The reply must not wait until the other transaction's request times out.
+    healthy.socket().set_read_timeout(Some(REQUEST_TIMEOUT_DEFAULT * 4 / 5)).expect("a timeout");
     assert_eq!([(); 4].map(|()| healthy.next()), ["OK", "QUEUED", "QUEUED", "[OK OK]"]);
 }
 
