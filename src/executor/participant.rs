@@ -529,7 +529,9 @@ fn kept_for_retry(reply: &StepReply) -> StepReply {
 /// The memory of a result, in bytes. Items share theirs with the state.
 fn copied_bytes(result: &WorkResult) -> usize {
     match result {
-        WorkResult::Replies(replies) => replies.iter().map(Reply::held_bytes).sum(),
+        WorkResult::Replies(replies) | WorkResult::PlainReplies { replies, .. } => {
+            replies.iter().map(Reply::held_bytes).sum()
+        }
         WorkResult::Keys(keys) => {
             keys.iter().map(|key| key.as_bytes().len() + size_of::<Key>()).sum()
         }
@@ -616,7 +618,7 @@ fn execute_redis_work(
                     Abort::Failed("ERR a blocked client must be served first".into()).into()
                 );
             }
-            WorkResult::Replies(replies)
+            WorkResult::PlainReplies { replies, is_awaited: !awaited.is_empty() }
         }
         RedisWork::Fetch(keys) => {
             let mut items = Vec::new();

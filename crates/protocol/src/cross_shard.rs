@@ -221,10 +221,10 @@ impl Work {
             | (Self::Txn(_), WorkResult::Txn(_)) => true,
             (Self::Lock | Self::Txn(_) | Self::Flush { .. }, _) => false,
             (Self::Redis { work, .. }, _) => match (work, result) {
-                (
-                    RedisWork::Units(units) | RedisWork::PlainUnits(units),
-                    WorkResult::Replies(all),
-                ) => units.len() == all.len(),
+                (RedisWork::Units(units), WorkResult::Replies(replies))
+                | (RedisWork::PlainUnits(units), WorkResult::PlainReplies { replies, .. }) => {
+                    units.len() == replies.len()
+                }
                 (RedisWork::Fetch(keys), WorkResult::Items(items)) => keys.len() == items.len(),
                 (RedisWork::Record(sent), WorkResult::Recorded(count)) => sent.len() == *count,
                 (RedisWork::List(_) | RedisWork::Awaited(_), WorkResult::Keys(_)) => true,
@@ -294,6 +294,14 @@ pub enum WorkResult {
     Keys(#[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")] Vec<Key>),
     /// Of [`Survey::Count`], and with a key of [`Survey::Sample`].
     Counted(Option<Key>, u64),
+    /// Of [`RedisWork::PlainUnits`].
+    PlainReplies {
+        /// One for each unit.
+        #[serde(deserialize_with = "bounded::<_, _, EFFECTS_MAX>")]
+        replies: Vec<Reply>,
+        /// Whether a command is parked on a key that the transaction has written in this group.
+        is_awaited: bool,
+    },
 }
 
 /// Ends the subtransaction of a transaction in one group.

@@ -70,6 +70,11 @@ impl Pushes {
         }
     }
 
+    /// Drops the conflicts of the keys on which no client is blocked.
+    pub(super) fn dismiss_conflicts(&mut self, is_unawaited: impl Fn(&Key) -> bool) {
+        self.conflicts.retain(|key, _| !is_unawaited(key));
+    }
+
     /// The keys that were used after the push of an earlier unit, each with the first unit that did
     /// so. Each key is returned only once.
     pub(super) fn take_conflicts(&mut self) -> BTreeMap<Key, UnitIndex> {

@@ -562,7 +562,12 @@ impl<'a> Program<'a> {
         let is_plain = self.has_plain_units && self.transaction.ring.level() >= ORDERED_PIPELINES;
         let work = if is_plain { RedisWork::PlainUnits } else { RedisWork::Units };
         for (group, result) in self.step(groups, work, self.allows_oom).await? {
-            if let WorkResult::Replies(own) = result {
+            // That saves the round trip of `check_pushes`.
+            if let WorkResult::PlainReplies { is_awaited: false, .. } = result {
+                self.pushes.dismiss_conflicts(|key| self.transaction.group_of(key) == group);
+            }
+            if let WorkResult::Replies(own) | WorkResult::PlainReplies { replies: own, .. } = result
+            {
                 replies.insert(group, own.into_iter());
             }
         }
