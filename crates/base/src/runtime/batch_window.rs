@@ -27,8 +27,8 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(6);
 /// How hard a window tries to fill its batches.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// A batch may lack one in this many of the recent requests.
-    pub missing_divisor: usize,
+    /// A batch waits for this share of the recent requests.
+    pub wanted_percent: usize,
     /// The longest timeout for more requests.
     pub timeout_max: Duration,
     /// For this many batches after a wait without success, requests in flight don't count.
@@ -38,12 +38,12 @@ pub struct Policy {
 impl Policy {
     /// For the entries of a log.
     pub const ENTRIES: Self =
-        Self { missing_divisor: 4, timeout_max: Duration::from_millis(30), backoff_batches: 64 };
+        Self { wanted_percent: 75, timeout_max: Duration::from_millis(30), backoff_batches: 64 };
 
     /// For cross-shard transactions, each of which costs several entries. There is no backoff,
     /// because unshared transactions are so slow that the next wait would time out, too.
     pub const TRANSACTIONS: Self =
-        Self { missing_divisor: 8, timeout_max: Duration::from_millis(60), backoff_batches: 0 };
+        Self { wanted_percent: 100, timeout_max: Duration::from_millis(60), backoff_batches: 0 };
 }
 
 /// The recent number of concurrent writes.
@@ -97,7 +97,7 @@ impl BatchWindow {
     pub fn wait_until(&mut self, size: usize, may_wait: impl FnOnce() -> bool) -> Option<Instant> {
         let in_flight = if self.backoff == 0 { self.in_flight.load(Ordering::Relaxed) } else { 0 };
         self.concurrent = self.concurrent.max(size + in_flight);
-        let enough = self.concurrent - self.concurrent / self.policy.missing_divisor;
+        let enough = (self.concurrent * self.policy.wanted_percent).div_ceil(100);
 
         if size > 0 && enough > SMALL_BATCH && size < enough && may_wait() {
             let now = Instant::now();

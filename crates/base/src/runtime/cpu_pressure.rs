@@ -18,10 +18,11 @@ struct Sample {
     waited: Duration,
 }
 
-/// Returns a function that reports whether the CPU is saturated, judged by the calling thread. Call
-/// it repeatedly: it compares samples. Always false in a simulation, and where the system does not
-/// report waiting times.
-pub fn detector() -> impl FnMut() -> bool {
+/// Returns a function that reports whether the CPU is saturated, or was within the last `hold`,
+/// judged by the calling thread. Call it repeatedly: it compares samples. Always false in a
+/// simulation, and where the system does not report waiting times.
+pub fn detector(hold: Duration) -> impl FnMut() -> bool {
+    let mut saturated_at: Option<Instant> = None;
     let mut last: Option<Sample> = None;
     let mut saturated: bool = false;
     move || {
@@ -37,7 +38,10 @@ pub fn detector() -> impl FnMut() -> bool {
             && last.thread == thread
         {
             let waited = sample.waited.saturating_sub(last.waited);
-            saturated = waited * WAITING_SHARE >= now - last.at;
+            if waited * WAITING_SHARE >= now - last.at {
+                saturated_at = Some(now);
+            }
+            saturated = saturated_at.is_some_and(|at| now - at <= hold);
         }
 
         last = sample;

@@ -200,7 +200,7 @@ impl ExecutionTask {
         &mut self,
         JobQueues { mut urgent, mut normal }: JobQueues<mpsc::Receiver<QueuedJob>>,
     ) -> Result<Infallible, Stopped> {
-        let mut is_saturated = cpu_pressure::detector();
+        let mut is_saturated = cpu_pressure::detector(Duration::ZERO);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut round = Vec::new();

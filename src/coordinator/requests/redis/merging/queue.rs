@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WRITE_BYTES_MAX};
 use sagedb_base::presence::{ClientLeft, Presence};
@@ -22,6 +22,10 @@ use sagedb_types::timeouts::progress::LARGE_BYTES;
 use tokio::sync::oneshot;
 
 use super::{Purpose, TxnReplies, error};
+
+/// The CPU counts as saturated for several commits. It is idle for a moment whenever all clients
+/// wait for a sync, and the first one to return would then begin a transaction of its own.
+const SATURATION_HOLD: Duration = Duration::from_millis(100);
 
 /// The units of one connection, which wait for a transaction.
 #[derive(Debug)]
@@ -122,7 +126,7 @@ impl MergeQueue {
             waiters: VecDeque::new(),
             busy: BTreeSet::new(),
             window: BatchWindow::new(Policy::TRANSACTIONS, Arc::default()),
-            is_saturated: Box::new(cpu_pressure::detector()),
+            is_saturated: Box::new(cpu_pressure::detector(SATURATION_HOLD)),
             timer: None,
         }
     }
@@ -220,8 +224,6 @@ impl MergeQueue {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use sagedb_types::host;
 
     use super::*;
