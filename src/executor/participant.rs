@@ -59,8 +59,15 @@ const LOCKED_BYTES_EXTRA: usize = 256 * 1024;
 const SUBTXNS_BYTES_MAX: usize = 4 * WRITE_BYTES_MAX;
 /// The largest result of a step that is kept for a retry, in bytes.
 const KEPT_RESULT_BYTES_MAX: usize = 1024 * 1024;
+/// A subtransaction without a step for this long is not expected to end soon.
+const ACTIVE_MS: u64 = 20;
 
 impl Executor {
+    /// The transactions whose subtransactions are likely to end soon.
+    pub(crate) fn active_txns(&self) -> impl Iterator<Item = &TxnId> {
+        self.subtxns.renewed_since(self.now_ms().saturating_sub(ACTIVE_MS))
+    }
+
     /// Locks the keys of a step, and executes its work.
     pub(super) fn step(&mut self, step: &TxnOperation, inputs: &Inputs) -> Executed {
         self.redelivered.update(&self.batches.tip.state().settings);

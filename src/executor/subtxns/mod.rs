@@ -88,6 +88,11 @@ impl Subtxns {
         self.holders.get(&names::database_lock(names::database_of(key)?))
     }
 
+    /// The transactions that have had a step since this time, in any order.
+    pub(super) fn renewed_since(&self, since: TimestampMs) -> impl Iterator<Item = &TxnId> {
+        self.held.iter().filter(move |(_, held)| held.renewed >= since).map(|(txn, _)| txn)
+    }
+
     /// The size of all write sets and locks, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.held.values().map(|held| held.writes.bytes() + held.locked_bytes).sum()

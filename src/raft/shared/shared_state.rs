@@ -39,6 +39,10 @@ struct LockedState {
     has_open_txns: AtomicBool,
     /// Notified when a cross-shard transaction may have finished here.
     finished_txn: Notify,
+    /// Counts the tasks that wait for that: each holds a clone.
+    txn_waiters: Arc<()>,
+    /// Notified when such a task begins to wait.
+    new_txn_waiter: Notify,
     cluster_changed: Notify,
     /// Signals each new version of the settings.
     settings_changed: watch::Sender<()>,
@@ -156,6 +160,9 @@ impl SharedState {
     /// Waits until `look` returns something. It is called again when a cross-shard transaction may
     /// have finished.
     pub(crate) async fn after_txns<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
+        let _waiter = Arc::clone(&self.0.txn_waiters);
+        self.0.new_txn_waiter.notify_one();
+
         loop {
             let mut finished = std::pin::pin!(self.0.finished_txn.notified());
             // Enabled before the check, so that no change is missed.
@@ -165,6 +172,16 @@ impl SharedState {
             }
             finished.await;
         }
+    }
+
+    /// Whether a task waits in [`Self::after_txns`].
+    pub(crate) fn has_txn_waiters(&self) -> bool {
+        Arc::strong_count(&self.0.txn_waiters) > 1
+    }
+
+    /// Waits until that may have become true. Only one task may call this.
+    pub(crate) async fn new_txn_waiter(&self) {
+        self.0.new_txn_waiter.notified().await;
     }
 
     /// Subscribes to new versions of the settings.

@@ -11,7 +11,7 @@
 //! Between rounds, the task is in one [`Phase`]:
 //!
 //! ```text
-//!             a job               the CPU is saturated
+//!             a job              more jobs are expected
 //!   Idle ─────────────▶ Active ────────────────────────▶ Batching
 //!     ▲                  │   ▲                              │
 //!     └──────────────────┘   └──────────────────────────────┘
@@ -42,7 +42,7 @@ use sagedb_base::runtime::WakeFilter;
 use sagedb_base::runtime::batch_window::{BatchWindow, Policy};
 use sagedb_base::runtime::cpu_pressure;
 use sagedb_protocol::command::{Action, Batch, Outcome};
-use sagedb_protocol::cross_shard::{Decision, Holder, StepReply};
+use sagedb_protocol::cross_shard::{Decision, Holder, StepReply, TxnId};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::Deadline;
@@ -75,7 +75,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// followers and clients work on it while the next jobs execute.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 /// How long a batch of [deferrable](Job::is_deferrable) jobs may wait for another job.
-const DEFERRAL_MAX: Duration = Duration::from_millis(4);
+const DEFERRAL_MAX: Duration = Duration::from_millis(16);
+/// How long any other batch may wait for the `Prepare` of an active subtransaction.
+const VOTE_WAIT_MAX: Duration = Duration::from_millis(4);
 /// The interval at which timeouts are checked, while there are any.
 const TICK: Duration = Duration::from_millis(20);
 /// The interval at which a new leader checks whether it has applied its first entry.
@@ -240,6 +242,7 @@ impl ExecutionTask {
                     round.push(first);
                 }
                 Some(()) = OptionFuture::from(open_until.map(sleep_until)) => {}
+                () = self.replica.state.new_txn_waiter(), if open_until.is_some() => {}
                 () = memory_budget.caught_up(), if awaits_eviction => {}
             }
 
@@ -261,10 +264,9 @@ impl ExecutionTask {
         &mut self,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
-        // The end of one transaction shares an entry with the next.
-        if self.may_defer && !self.waiters.is_empty() && is_saturated() {
+        if let Some(delay) = self.delay_for_txns(&mut is_saturated) {
             let now = tokio::time::Instant::now();
-            let mut until = now + DEFERRAL_MAX;
+            let mut until = now + delay;
             if let Phase::Batching { until: earlier } = self.phase {
                 until = until.min(earlier);
             }
@@ -292,6 +294,25 @@ impl ExecutionTask {
         self.executor.release_tip();
         self.chain = new_chain();
         Ok(Phase::Idle)
+    }
+
+    /// How long the batch may wait, so that it shares an entry with a cross-shard transaction.
+    fn delay_for_txns(&self, mut is_saturated: impl FnMut() -> bool) -> Option<Duration> {
+        // A reader may be waiting for a `Finish` in the batch.
+        if self.waiters.is_empty() || self.replica.state.has_txn_waiters() {
+            return None;
+        }
+
+        // No client waits for the end of a transaction, so it can share an entry with the next.
+        if self.may_defer {
+            let is_next_near = self.executor.active_txns().next().is_some() || is_saturated();
+            return is_next_near.then_some(DEFERRAL_MAX);
+        }
+
+        // `Prepare` follows the steps at once, whereas `Decide` has to wait for a commit first.
+        let votes_here = |txn: &TxnId| Some(txn.decides) != self.replica.group.id();
+        let is_vote_near = self.executor.active_txns().any(votes_here);
+        (is_vote_near && self.parked.jobs.is_empty() && is_saturated()).then_some(VOTE_WAIT_MAX)
     }
 
     /// Executes new jobs, and parked ones whose keys are free.
