@@ -101,6 +101,9 @@ pub(super) struct TxnRetries<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     /// The keys that an attempt locks up front.
     pub(super) keys: BTreeSet<Key>,
+    /// One of them for which other transactions probably wait. Its group decides, because the
+    /// deciding group unlocks its keys one commit earlier than the others.
+    pub(super) hot_key: Option<Key>,
     /// The client's idempotency key.
     key: Option<TxnKey>,
     timeout_ms: u32,
@@ -114,7 +117,7 @@ impl<'a> TxnRetries<'a> {
         key: Option<TxnKey>,
         deadline: Deadline,
     ) -> Self {
-        Self { dispatcher, keys, key, timeout_ms: TIMEOUT_MS_MIN, deadline }
+        Self { dispatcher, keys, hot_key: None, key, timeout_ms: TIMEOUT_MS_MIN, deadline }
     }
 
     /// Starts an attempt. It sends nothing before its first step.
@@ -130,8 +133,12 @@ impl<'a> TxnRetries<'a> {
                 declared.insert(ring.owner(&names::messages()).id, BTreeSet::new());
             }
 
-            // The group with the lowest id decides.
-            match self.begin_in(&ring, declared.keys().copied().collect()).await? {
+            // The group of the hot key decides, or else the one with the lowest id.
+            let hot_group = self.hot_key.as_ref().map(|key| ring.owner(key).id);
+            let mut groups: Vec<GroupId> = declared.keys().copied().collect();
+            small::sort_by_key(&mut groups, |group| Some(*group) != hot_group);
+
+            match self.begin_in(&ring, groups).await? {
                 Begun::Attempt(attempt) => return Ok(TxnAttempt { declared, ..*attempt }),
                 Begun::NoLeader(newer) => ring = newer,
             }

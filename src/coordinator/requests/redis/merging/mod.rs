@@ -307,6 +307,7 @@ impl Merger {
         let mut memory = self.memory.small(!is_optional);
         let keys = merged.waiters.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
         let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
+        attempts.hot_key = merged.common_key().cloned();
 
         for attempt in 0.. {
             let Some(is_stepwise) = merged.waiters.first().map(|first| first.is_stepwise) else {

@@ -83,6 +83,12 @@ pub(super) struct Merged {
 }
 
 impl Merged {
+    /// A key of all waiters, if there are several.
+    pub(super) fn common_key(&self) -> Option<&Key> {
+        let (first, others) = self.waiters.split_first().filter(|(_, rest)| !rest.is_empty())?;
+        first.keys.iter().find(|key| others.iter().all(|other| other.keys.contains(*key)))
+    }
+
     /// Whether a further waiter has the same rights, and stays within the limits.
     fn accepts(&self, waiter: &TxnWaiter) -> bool {
         let all = || self.waiters.iter().chain([waiter]);
@@ -228,9 +234,9 @@ mod tests {
 
     use super::*;
 
-    /// Queues a waiter for each word, and shows the transactions that begin. A letter is a key, and
+    /// Queues a waiter for each word, and returns the transactions that begin. A letter is a key, and
     /// a digit a group. A word without digits accepts no disjoint waiters.
-    fn begun(words: &str, busy: &str, is_gathering: bool) -> Vec<String> {
+    fn ready(words: &str, busy: &str, is_gathering: bool) -> Vec<Merged> {
         let keys = |word: &str| -> BTreeSet<Key> {
             word.matches(char::is_alphabetic).map(|key| Key::new(key).expect("a key")).collect()
         };
@@ -260,7 +266,22 @@ mod tests {
 
         let mut ready = Vec::new();
         queue.take_ready(&mut ready, is_gathering);
+        ready
+    }
+
+    /// The keys of those transactions.
+    fn begun(words: &str, busy: &str, is_gathering: bool) -> Vec<String> {
+        let ready = ready(words, busy, is_gathering);
         ready.iter().map(|merged| merged.keys.iter().map(Key::as_str).collect()).collect()
+    }
+
+    #[test]
+    fn a_hot_key_is_one_whose_group_every_waiter_needs() {
+        let hot_key =
+            |words| ready(words, "", false)[0].common_key().map(|key| key.as_str().to_owned());
+        assert_eq!(hot_key("aq13 bq23 cq13").as_deref(), Some("q"));
+        assert_eq!(hot_key("aq13 bq13 cd12"), None);
+        assert_eq!(hot_key("aq13"), None);
     }
 
     #[test]
