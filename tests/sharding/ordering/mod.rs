@@ -304,13 +304,19 @@ async fn a_long_pipeline_shares_its_entries_and_a_command_may_name_many_keys() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_long_pipeline_serves_a_move_or_a_pop_of_a_member_before_its_next_command() {
+async fn a_long_pipeline_serves_a_blocked_client_before_a_command_that_would_notice() {
     let mut world = World::new();
     let (_groups, [one, _], [key, green, blue]) = cluster(&mut world).await;
     let [mut producer, mut worker] = [(); 2].map(|()| connect(&one.url));
     let target = format!("{{{key}}}target");
 
     for (blocking, commands, replies, served) in [
+        (
+            format!("BLPOP {key} 0"),
+            [format!("RPUSH {key} job"), format!("DEL {key}")],
+            [":1", ":0"],
+            format!("[{key} job]"),
+        ),
         (
             format!("BLMOVE {key} {target} LEFT LEFT 0"),
             [format!("RPUSH {key} job"), format!("DEL {target}")],
