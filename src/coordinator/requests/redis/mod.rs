@@ -73,7 +73,7 @@ use crate::coordinator::ring_snapshot::RingSnapshot;
 const REQUEST_BYTES: usize = 1024 * 1024;
 
 /// How often a cross-shard read is validated before it takes locks.
-const VALIDATIONS_MAX: usize = 2;
+const VALIDATIONS_MAX: usize = 4;
 
 /// The replies to the first units; `None` for one that was not executed.
 type Replies = Vec<Option<UnitResult>>;
