@@ -428,10 +428,13 @@ async fn limit<T, E: From<Error>>(
     timeout(distance::timeout(nearby), work).await.unwrap_or_else(late)
 }
 
-/// Whether a trial is likely to find all keys unlocked.
+/// Whether a trial is likely to find all keys unlocked, and to pay off. A script has so many steps
+/// that it gains little, and it often follows another one on the same keys.
 fn may_try(merged: &Merged) -> bool {
     let is_too_large = merged.has_disjoint && merged.keys.len() > TRIAL_KEYS_MAX;
-    !is_too_large && !merged.waiters.iter().any(|waiter| waiter.is_contended)
+    let units = merged.waiters.iter().flat_map(|waiter| &waiter.units);
+    let has_script = units.flat_map(Unit::calls).any(|call| call.script.is_some());
+    !is_too_large && !has_script && !merged.waiters.iter().any(|waiter| waiter.is_contended)
 }
 
 /// The keys that a transaction locks up front for a unit. A pop may not need its later keys, whose
