@@ -293,8 +293,9 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
         }
 
         // The new groups may be meant to replace one that is lost.
-        let outage = dispatcher.ring.active().map_or(None, |ring| ring.leaderless());
-        if let Some(outage) = outage.filter(|_| !ready.is_empty()) {
+        if !ready.is_empty()
+            && let Err(outage) = check_all_lead(&dispatcher).await
+        {
             if log.admit(host::now(), &outage) {
                 tracing::info!("waiting to join the ring, or for `sage ring replace`: {outage}");
             }
@@ -322,6 +323,20 @@ pub(crate) async fn join(dispatcher: Arc<Dispatcher>, mut urls: Vec<String>) {
 
         urls = left;
         sleep(JOIN_PAUSE).await;
+    }
+}
+
+/// Fails unless the leader of each group answers now. A known leader is not enough: its machine may
+/// have fallen silent, which takes a while to notice.
+async fn check_all_lead(dispatcher: &Dispatcher) -> Result<(), String> {
+    let ring = dispatcher.ring.active_by(Deadline::after(request_timeout())).await;
+    let ring = ring.map_err(|error| error.to_string())?;
+    let reports = ask_leaders(dispatcher, &ring, Deadline::after(request_timeout())).await;
+
+    let has_leader = |id: &GroupId| reports.get(id).is_some_and(|report| report.leader.is_some());
+    match ring.groups.iter().find(|group| !has_leader(&group.id)) {
+        Some(group) => Err(format!("no leader of {} responds", group.name)),
+        None => Ok(()),
     }
 }
 

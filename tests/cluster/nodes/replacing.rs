@@ -3,6 +3,7 @@
 use std::fs;
 
 use redis::Commands;
+use rustix::process::Signal;
 
 use crate::archive::until_archived;
 use crate::cluster::nodes::{documented, node, nodes};
@@ -235,4 +236,50 @@ async fn new_shards_join_through_a_node_that_lacks_the_first_shard() {
     })
     .await;
     check_keys(&new).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs Linux: 127.0.0.2"]
+async fn the_replacement_of_a_silent_shard_takes_no_healthy_keys() {
+    let mut world = World::new();
+    let first = nodes(&mut world, 1, &["--archive", "archive"]).await.remove(0);
+    let port = port_of(&first.url);
+    for key in 0..KEYS {
+        redis(&first.url).set::<_, _, ()>(key, key).expect("written");
+    }
+    let start_nodes = |hosts: [u8; 3]| {
+        let flags = ["--into", &addresses(&[1], port), "--archive", "archive"];
+        hosts.map(|host| {
+            let mut node = node(&world, host, port, &addresses(&hosts, port), &flags);
+            node.start().expect("the node can be started");
+            node
+        })
+    };
+
+    let mut lost = start_nodes([4, 5, 6]);
+    let ring = format!("{}/ring", first.url);
+    until("the second shard has its share", async || {
+        let ring = world.http.json(&ring).await;
+        let is_done = ring["done"] == true && ring["groups"][1].is_object();
+        if is_done { Ok(()) } else { Err(ring.to_string()) }
+    })
+    .await;
+    until_archived(&world, "archive").await;
+
+    for node in &mut lost {
+        node.process.as_mut().expect("it runs").signal(Signal::STOP);
+    }
+    let new = start_nodes([7, 8, 9]);
+    until("the new nodes wait for the operator", async || {
+        let log = fs::read_to_string(new[0].launch.log()).expect("a log");
+        if log.contains("or for `sage ring replace`") { Ok(()) } else { Err(log) }
+    })
+    .await;
+
+    let pair = format!("127.0.0.4-{port}-1=127.0.0.7:{port}");
+    let replace = format!("sage ring replace {pair} --from archive --yes");
+    world.shell(&first.url, &replace).await.exited(0);
+    assert_eq!(world.http.json(&ring).await["groups"].as_array().map(Vec::len), Some(2));
+    let keys: Vec<u32> = (0..KEYS).collect();
+    assert_eq!(redis(&first.url).mget(&keys), Ok(keys));
 }

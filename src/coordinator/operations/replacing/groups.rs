@@ -232,8 +232,9 @@ async fn find_replacement(
 
     let urls = urls.into_iter().collect::<Vec<_>>().join(", ");
     let reason = reasons.into_iter().next().unwrap_or(format!(
-        "no new shard runs at {urls}; start one with empty data directories, and give its address \
-         as {name}=URL if that has changed"
+        "no new shard runs at {urls}; keep all existing data directories, which may hold keys of \
+         the ring, start a shard with new ones, and give its address as {name}=URL if that has \
+         changed"
     ));
     Err(refused(format!("shard {name} has no replacement: {reason}")))
 }
@@ -253,12 +254,12 @@ fn as_replacement(replica: &Identity, topology: &Topology, lost: &str) -> Result
 
     let has_joined = replica.replacements.restoring() == Some(lost)
         && replica.cluster() == Some(topology.cluster);
+    let cure = "keep its data directories, and start a shard with new ones, a node with --into";
     if replica.claim.is_some() && !has_joined {
-        let cure = "start it with empty data directories, and a node also with --into";
         return Err(format!("belongs to a ring already; {cure}"));
     }
     if replica.keys > 0 && !has_joined {
-        return Err(format!("holds {} keys, but must be empty", replica.keys));
+        return Err(format!("holds {} keys; {cure}", replica.keys));
     }
 
     let urls = replica.members.iter().map(|member| member.url.clone()).collect();
