@@ -58,6 +58,7 @@ struct RoutingState {
     catalog_version: u64,
     level: u8,
     voter_shortage: Option<String>,
+    is_restoring: bool,
     unreachable_since: Option<Instant>,
 }
 
@@ -127,6 +128,7 @@ impl GroupView {
                 catalog_version: 0,
                 level: 0,
                 voter_shortage: None,
+                is_restoring: false,
                 unreachable_since: None,
             }),
             rotation: AtomicUsize::new(0),
@@ -201,6 +203,11 @@ impl GroupView {
     /// Why the group refuses writes, if it has reported too few voters for `--quorum`.
     pub(super) fn voter_shortage(&self) -> Option<String> {
         self.state.lock().voter_shortage.clone()
+    }
+
+    /// Whether the group replaces a lost one, and has yet to get its keys.
+    pub(super) fn is_restoring(&self) -> bool {
+        self.state.lock().is_restoring
     }
 
     /// What the group has last reported about its memory.
@@ -309,6 +316,7 @@ impl GroupView {
         state.memory = report.memory;
         state.dates = report.dates;
         state.voter_shortage.clone_from(&report.voter_shortage);
+        state.is_restoring = report.replacements.is_restoring;
 
         // A report may be stale, so versions and the level never go back.
         state.users_version = state.users_version.max(report.users_version);

@@ -83,9 +83,10 @@ impl PublishedRing {
     ) -> Result<Arc<RingSnapshot>, Error> {
         self.doubt(old);
 
-        // A soft deadline is extended, unless a group is unreachable.
+        // A soft deadline is extended, unless a group is unreachable, or waits for an operator.
+        let restoring = old.groups.iter().find(|group| group.is_restoring());
         let is_reachable = old.groups.iter().all(|group| group.outage().is_none());
-        let deadline = if is_reachable { deadline.hard() } else { deadline };
+        let deadline = if is_reachable && restoring.is_none() { deadline.hard() } else { deadline };
 
         let is_newer = |ring: &Arc<RingSnapshot>| !Arc::ptr_eq(ring, old);
         let newer = self.wait_until(|state| state.active.as_ref().is_some_and(is_newer));
@@ -94,7 +95,10 @@ impl PublishedRing {
         if deadline.has_passed() {
             // The keys may not be moving at all, but belong to a group that has not answered yet.
             // So the error names the groups without a leader, if there are any.
-            let moving = || "keys are moving between shards; try again".into();
+            let moving = || match restoring {
+                Some(group) => format!("shard {} waits for `sage ring replace`", group.name),
+                None => "keys are moving between shards; try again".into(),
+            };
             return Err(Error::unavailable(old.leaderless().unwrap_or_else(moving)));
         }
         self.active()

@@ -249,6 +249,12 @@ fn describe(plan: &ReplacePlan, lost: &[LostShard], time: Option<TimestampMs>) {
         }
         None => format!("{share} are abandoned"),
     });
+    if plan.keys.holds(&names::functions()) {
+        remark(match time {
+            Some(_) => "all functions go back to that time, too",
+            None => "all functions are deleted, too; load them again with FUNCTION LOAD",
+        });
+    }
     remark("cross-shard transactions since then may be torn, which can't be detected");
     remark("recent locks and idempotency keys among those keys are forgotten");
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use redis::{Commands, cmd};
+use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
 use sagedb_protocol::versions::OLDEST;
 use serde_json::{Value as Json, json};
 
@@ -280,6 +281,15 @@ async fn lost_keys_get_errors_until_an_interrupted_replacement_is_completed() {
     world.http.call("POST", &increment, "").await.expect(503);
     world.http.get(url, &kept).await.expect(200);
 
+    // A Redis client waits no longer than it did while the shard was down.
+    let mut client = connect(url);
+    client.socket().set_read_timeout(Some(REQUEST_TIMEOUT_MAX / 2)).expect("a timeout");
+    for command in ["GET", "INCR"] {
+        client.send(&format!("{command} {lost}"));
+        let error = client.next_error();
+        assert!(error.contains("waits for `sage ring replace`"), "{error}");
+    }
+
     replace(&world, url, "green --from monday.jsonl --yes").await.exited(0);
     restore(&lost).await.expect(409);
     check_keys(url);
@@ -310,4 +320,24 @@ async fn a_shard_that_was_lost_before_the_upgrade_was_finalized_is_replaced() {
 
     // The operator can still roll the other shards back.
     assert_eq!(world.http.json(&format!("{}/status", red.url)).await["level"], OLDEST);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn the_operator_is_told_whether_a_replacement_deletes_the_functions() {
+    let mut world = World::new();
+    let (mut groups, coordinator) = cluster(&mut world, [1, 1]).await;
+    let url = &coordinator.url;
+    let library = "#!lua name=lib\nredis.register_function('f', function() return 7 end)";
+    cmd("FUNCTION").arg(("LOAD", library)).exec(&mut redis(url)).expect("loaded");
+
+    let mut has_functions = true;
+    for (group, name) in groups.iter_mut().zip(["red", "green"]) {
+        lose(group);
+        let said = replace(&world, url, &format!("{name} --without-keys --yes")).await;
+        has_functions &= !said.stderr.contains("all functions are deleted");
+        said.exited(0);
+        assert_eq!(connect(url).call("FUNCTION LIST").contains("lib"), has_functions, "{name}");
+    }
+    assert!(!has_functions, "one of the shards had them");
 }

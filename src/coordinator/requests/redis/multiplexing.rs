@@ -23,6 +23,7 @@ use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
 use sagedb_types::ids::GroupId;
+use sagedb_types::ring::topology::WrongShard;
 use tokio::sync::oneshot;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -217,6 +218,12 @@ async fn send(
 ) -> Result<LoggedReply, Error> {
     if pipeline.only_reads {
         return Ok((dispatcher.send(group, &Query(pipeline), deadline).await?, None));
+    }
+
+    // The group would say that the key is about to arrive, and the write would wait for that.
+    if group.is_restoring() {
+        let epoch = dispatcher.ring.active()?.topology.epoch;
+        return Err(WrongShard { epoch, successor: None }.into());
     }
 
     let request = WriteRequest { write: ClientWrite::Redis(pipeline), write_id: None };
