@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use sagedb_base::tls;
 use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::timeouts::progress::{LARGE_BYTES, slowest};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
@@ -47,13 +48,19 @@ const SECRET_VARIABLES: [&str; 3] =
 /// The archives of any number of clusters. Clones share their connections.
 #[derive(Clone)]
 pub(crate) struct Bucket {
+    location: Arc<str>,
+    /// Empty until a directory has been available.
+    stores: Arc<OnceCell<Stores>>,
+    key: Option<Arc<ArchiveKey>>,
+}
+
+struct Stores {
     store: Arc<dyn ObjectStore>,
     /// The same store without [`SILENCE_MAX`], which would include the time of a large upload. That
     /// fails if TCP gets no acknowledgements for as long (`TCP_USER_TIMEOUT`, set by `reqwest`).
     uploads: Arc<dyn ObjectStore>,
     /// The place of the store, if that is a directory.
     directory: Option<PathBuf>,
-    key: Option<Arc<ArchiveKey>>,
 }
 
 /// The objects of one cluster.
@@ -64,9 +71,8 @@ pub(crate) struct ClusterArchive {
     spool: Option<Arc<Mutex<Spool>>>,
 }
 
-impl Bucket {
-    /// Opens `s3://bucket/prefix`, or a directory that exists. Sends no request.
-    pub(crate) fn open(location: &str, key: Option<ArchiveKey>) -> anyhow::Result<Self> {
+impl Stores {
+    fn open(location: &str) -> anyhow::Result<Self> {
         let [store, uploads]: [Arc<dyn ObjectStore>; 2] = match location.split_once("://") {
             Some(("s3", path)) => {
                 [Arc::new(open_s3(path, Some(SILENCE_MAX))?), Arc::new(open_s3(path, None)?)]
@@ -83,7 +89,33 @@ impl Bucket {
         };
 
         let directory = (!location.contains("://")).then(|| fs::canonicalize(location));
-        Ok(Self { store, uploads, directory: directory.transpose()?, key: key.map(Arc::new) })
+        Ok(Self { store, uploads, directory: directory.transpose()? })
+    }
+}
+
+impl Bucket {
+    /// Opens `s3://bucket/prefix`, or a directory that exists. Sends no request.
+    pub(crate) fn open(location: &str, key: Option<ArchiveKey>) -> anyhow::Result<Self> {
+        let stores = Arc::new(Stores::open(location)?.into());
+        Ok(Self { location: location.into(), stores, key: key.map(Arc::new) })
+    }
+
+    /// As [`Bucket::open`], but a directory is created and opened when it is first used. A server
+    /// must start although the directory's mount is missing or hangs.
+    pub(crate) fn for_server(location: &str, key: Option<ArchiveKey>) -> anyhow::Result<Self> {
+        if location.contains("://") {
+            return Self::open(location, key);
+        }
+        Ok(Self { location: location.into(), stores: Arc::default(), key: key.map(Arc::new) })
+    }
+
+    async fn stores(&self) -> anyhow::Result<&Stores> {
+        let location = Arc::clone(&self.location);
+        let create = move || {
+            fs::create_dir_all(&*location).with_context(|| location.to_string())?;
+            Stores::open(&location)
+        };
+        self.stores.get_or_try_init(|| async { on_thread(create).await? }).await
     }
 
     pub(crate) async fn clusters(&self) -> anyhow::Result<Vec<ClusterId>> {
@@ -95,7 +127,8 @@ impl Bucket {
     }
 
     async fn folders<T: std::str::FromStr>(&self, parent: Option<&Path>) -> anyhow::Result<Vec<T>> {
-        let folders = retrying(|| self.store.list_with_delimiter(parent)).await?.common_prefixes;
+        let store = &self.stores().await?.store;
+        let folders = retrying(|| store.list_with_delimiter(parent)).await?.common_prefixes;
         Ok(folders.iter().filter_map(|folder| folder.filename()?.parse().ok()).collect())
     }
 }
@@ -168,8 +201,8 @@ impl ClusterArchive {
         // The library creates files that all users can read, so their folder must be private first.
         self.in_directory(self.cluster.to_string(), create_private_folder).await?;
 
-        let store =
-            if object.len() < LARGE_BYTES { &self.bucket.store } else { &self.bucket.uploads };
+        let Stores { store, uploads, .. } = self.bucket.stores().await?;
+        let store = if object.len() < LARGE_BYTES { store } else { uploads };
         let limit = RETRY_TIMEOUT + SILENCE_MAX + slowest(object.len());
         let stored =
             timeout(limit, store.put_opts(&location, object.into(), PutMode::Create.into()));
@@ -194,14 +227,14 @@ impl ClusterArchive {
         path: String,
         change: fn(&std::path::Path, &std::path::Path) -> io::Result<()>,
     ) -> anyhow::Result<()> {
-        let Some(root) = self.bucket.directory.clone() else { return Ok(()) };
+        let Some(root) = self.bucket.stores().await?.directory.clone() else { return Ok(()) };
         let path = root.join(path);
         on_thread(move || change(&root, &path).with_context(|| path.display().to_string())).await?
     }
 
     /// From now on, keeps what it downloads in a temporary file, if it can create one.
     pub(super) fn spool_downloads(&mut self) {
-        if self.bucket.directory.is_none() {
+        if self.bucket.location.contains("://") {
             self.spool = Spool::new().ok().map(|spool| Arc::new(Mutex::new(spool)));
         }
     }
@@ -234,7 +267,7 @@ impl ClusterArchive {
     }
 
     async fn download(&self, path: &str) -> anyhow::Result<Vec<u8>> {
-        let response = match self.bucket.store.get(&path.into()).await {
+        let response = match self.bucket.stores().await?.store.get(&path.into()).await {
             Err(object_store::Error::NotFound { .. }) => {
                 return Err(BadObject::error(path, "it is missing"));
             }
@@ -253,7 +286,8 @@ impl ClusterArchive {
         folder: &str,
         after: Option<&str>,
     ) -> anyhow::Result<Vec<ArchiveObject>> {
-        if let Some((directory, after)) = self.bucket.directory.clone().zip(after) {
+        let Stores { store, directory, .. } = self.bucket.stores().await?;
+        if let Some((directory, after)) = directory.clone().zip(after) {
             let path = directory.join(self.path(folder));
             let folder = folder.to_owned();
             let after = after.to_owned();
@@ -267,8 +301,8 @@ impl ClusterArchive {
         let offset = after.map(|after| Path::from(self.path(after)));
         let mut objects: Vec<ArchiveObject> = retrying(|| {
             let listing = match &offset {
-                Some(offset) => self.bucket.store.list_with_offset(Some(&prefix), offset),
-                None => self.bucket.store.list(Some(&prefix)),
+                Some(offset) => store.list_with_offset(Some(&prefix), offset),
+                None => store.list(Some(&prefix)),
             };
             listing.try_filter_map(|meta| ready(Ok(parse(&meta)))).try_collect()
         })
@@ -289,7 +323,7 @@ impl ClusterArchive {
     pub(crate) async fn delete(&self, names: Vec<ObjectName>) -> anyhow::Result<()> {
         let archive = self.clone();
         let paths = stream::iter(names).map(move |name| Ok(archive.path(name).into()));
-        let mut results = self.bucket.store.delete_stream(paths.boxed());
+        let mut results = self.bucket.stores().await?.store.delete_stream(paths.boxed());
         while let Some(result) = results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}

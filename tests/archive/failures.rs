@@ -239,3 +239,21 @@ async fn a_machine_that_was_rebuilt_empty_warns_of_the_cluster_in_its_archive() 
     assert_eq!(world.shell(&new.url, &format!("eval $({cure})")).await.exited(0), "1 key\n");
     until_output(&world, &new.url, "! sage status | grep WARNING").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_node_restarts_and_serves_while_its_archive_directory_is_unavailable() {
+    let mut world = World::new();
+    let mut node = nodes(&mut world, 1, &["--archive", "archive"]).await.remove(0);
+    until_archived(&world, "archive").await;
+
+    node.kill();
+    toggle_outage(&world);
+    world.start(&mut node).await;
+    redis(&node.url).set::<_, _, ()>("during", 1).expect("written");
+    until_output(&world, &node.url, "sage status | grep 'Archiving shard shard-1 fails'").await;
+
+    toggle_outage(&world);
+    until_archived(&world, "archive").await;
+    assert_eq!(names(&world, "archive").await, "during");
+}

@@ -1,6 +1,5 @@
 //! The flags with which servers, `sage archive` and `sage restore` name an archive.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -55,11 +54,8 @@ impl ArchivingArgs {
             "--archive-retention must be at least {RETENTION_MIN:?}"
         );
 
-        if !location.contains("://") {
-            fs::create_dir_all(location).with_context(|| format!("--archive {location}"))?;
-        }
         Ok(Some(ArchiveOptions {
-            bucket: self.key.open(location)?,
+            bucket: Bucket::for_server(location, self.key.read()?)?,
             location: location.to_owned(),
             retention: self.archive_retention,
         }))
@@ -67,8 +63,8 @@ impl ArchivingArgs {
 }
 
 impl ArchiveKeyArgs {
-    fn open(&self, location: &str) -> anyhow::Result<Bucket> {
-        Bucket::open(location, self.archive_key.as_deref().map(ArchiveKey::read).transpose()?)
+    fn read(&self) -> anyhow::Result<Option<ArchiveKey>> {
+        self.archive_key.as_deref().map(ArchiveKey::read).transpose()
     }
 
     /// The catalog of each cluster at a location, which may end with the id of one.
@@ -76,7 +72,7 @@ impl ArchiveKeyArgs {
         let (parent, last) =
             location.trim_end_matches('/').rsplit_once('/').unwrap_or((".", location));
         let chosen = last.parse().ok().filter(|id: &ClusterId| id.to_string() == last);
-        let bucket = self.open(if chosen.is_some() { parent } else { location })?;
+        let bucket = Bucket::open(if chosen.is_some() { parent } else { location }, self.read()?)?;
 
         let mut catalogs = Vec::new();
         for cluster in bucket.clusters().await? {
