@@ -24,6 +24,8 @@ use crate::store::load_meter::LoadMeter;
 pub struct Options {
     /// The largest value, in bytes.
     pub max_value_bytes: usize,
+    /// The memory limit of the process, in bytes.
+    pub max_memory: Option<u64>,
     /// Ends all watches.
     pub stopping: CancellationToken,
     /// What the server around the router measures.
@@ -100,6 +102,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             max_value_bytes: VALUE_BYTES_DEFAULT,
+            max_memory: None,
             stopping: CancellationToken::new(),
             server: Arc::new(()),
             base: String::new(),

@@ -175,7 +175,8 @@ impl RespServer {
         let others =
             node.advertising.options.url.clone().map(|url| OtherNodes::new(url, dialer.clone()));
         let summary = others.as_ref().map(|others| others.summary.clone());
-        let mut main = Self { others, ..port(None, Broker::for_main_port(summary)) };
+        let mut main =
+            Self { others, ..port(None, Broker::for_main_port(summary, options.max_memory)) };
         for (number, replica) in &node.advertising.options.cluster_ports {
             let server = port(Some(*number), main.broker.for_cluster_port(replica));
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));

@@ -241,6 +241,7 @@ impl RunningServer {
             api: backend::Options {
                 watches: WATCHES.clone(),
                 max_value_bytes: options.max_value_bytes,
+                max_memory: options.replicas.first().and_then(|replica| replica.max_memory),
                 stopping: stopping.child_token(),
                 server: Arc::new(traffic.clone()),
                 unsent: traffic.unsent.clone(),

@@ -95,14 +95,15 @@ pub(super) struct Broker {
 }
 
 impl Broker {
-    pub(super) fn for_main_port(summary: Option<SharedSummary>) -> Self {
-        Self { summary, ..Self::default() }
+    pub(super) fn for_main_port(summary: Option<SharedSummary>, max_memory: Option<u64>) -> Self {
+        Self { summary, tracking: Tracking::within(max_memory), ..Self::default() }
     }
 
     /// The broker of a cluster port of the same node.
     pub(super) fn for_cluster_port(&self, replica: &Arc<str>) -> Self {
         let used_bytes = Arc::clone(&self.used_bytes);
-        Self { replica: Some(Arc::clone(replica)), used_bytes, ..Self::default() }
+        let tracking = Tracking::within(self.tracking.max_memory);
+        Self { replica: Some(Arc::clone(replica)), used_bytes, tracking, ..Self::default() }
     }
 
     /// The broker of the Sentinel port of the same node.

@@ -27,10 +27,14 @@ use crate::resp::pubsub::own_writes::OwnWrites;
 /// The most memory of the table of keys, in bytes. Beyond it, keys are invalidated although they
 /// are unchanged.
 const TABLE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// It also takes at most this fraction of `--max-memory`.
+const TABLE_MEMORY_DIVISOR: u64 = 16;
 /// The most memory of the invalidations that wait for one client, in bytes.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
-/// The memory charged for a key besides its name, and for each of its readers, in bytes.
-const KEY_OVERHEAD_BYTES: usize = 96;
+/// The memory charged for a pending invalidation besides its name, in bytes.
+const PENDING_OVERHEAD_BYTES: usize = 96;
+/// The same for a key in the table: its slot in a half-full node, and the first node of its readers.
+const KEY_OVERHEAD_BYTES: usize = 240;
 const READER_BYTES: usize = 16;
 
 /// A connection's queue of invalidations.
@@ -94,6 +98,7 @@ impl Drop for TrackedWrite<'_> {
 #[derive(Debug, Default)]
 pub(in crate::resp) struct Tracking {
     table: Mutex<TrackingTable>,
+    pub(super) max_memory: Option<u64>,
     /// `tracking-table-max-keys`; 0 if only the memory is limited.
     pub(in crate::resp) keys_max: AtomicI64,
 }
@@ -144,7 +149,7 @@ impl Invalidations {
         if let Some((prefix, name)) = name
             && pending.names.insert((prefix.cloned(), name.clone()))
         {
-            pending.bytes += name.len() + KEY_OVERHEAD_BYTES;
+            pending.bytes += name.len() + PENDING_OVERHEAD_BYTES;
         }
 
         // A flush replaces all names, which also bounds the memory of a client that reads slowly.
@@ -183,6 +188,10 @@ impl Tracker {
 }
 
 impl Tracking {
+    pub(super) fn within(max_memory: Option<u64>) -> Self {
+        Self { max_memory, ..Self::default() }
+    }
+
     /// Replaces or removes the tracker of a client.
     pub(in crate::resp) fn set(&self, client: u64, tracker: Option<Tracker>) {
         let table = &mut *self.table.lock();
@@ -242,8 +251,12 @@ impl Tracking {
     /// Invalidates keys until the table is within its limits.
     pub(in crate::resp) fn shrink(&self) {
         let keys_max = usize::try_from(self.keys_max.load(Relaxed)).ok().filter(|max| *max > 0);
+        let share =
+            self.max_memory.and_then(|max| usize::try_from(max / TABLE_MEMORY_DIVISOR).ok());
+        let bytes_max = share.unwrap_or(usize::MAX).min(TABLE_BYTES_MAX);
+
         let table = &mut *self.table.lock();
-        while table.bytes + table.reads * READER_BYTES > TABLE_BYTES_MAX
+        while table.bytes + table.reads * READER_BYTES > bytes_max
             || keys_max.is_some_and(|max| table.readers.len() > max)
         {
             // In rotation, so that no key is the victim each time.
@@ -352,7 +365,8 @@ impl TrackingTable {
     }
 
     fn add_reader(&mut self, name: &Bytes, client: u64) {
-        let readers = self.readers.entry(name.clone()).or_default();
+        // A clone could keep the whole buffer of its command alive.
+        let readers = self.readers.entry(Bytes::copy_from_slice(name)).or_default();
         if readers.is_empty() {
             self.bytes += name.len() + KEY_OVERHEAD_BYTES;
         }

@@ -6,6 +6,7 @@ use redis::Commands;
 
 use crate::cluster::nodes::nodes;
 use crate::common::http::Response;
+use crate::common::resp::connect;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
 
@@ -197,4 +198,30 @@ fn status_mib(node: &crate::common::node::Node, name: &str) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a status");
     let kib = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"));
     kib.and_then(|kib| kib.trim().parse::<usize>().ok()).unwrap_or(0) / 1024
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn tracked_keys_leave_the_memory_to_the_data() {
+    let mut world = World::new();
+    let node = nodes(&mut world, 1, &["--max-memory", "256MiB"]).await.remove(0);
+    let used = || {
+        let info: redis::InfoDict = redis::cmd("INFO").query(&mut redis(&node.url)).expect("read");
+        info.get::<u64>("used_memory").expect("a number")
+    };
+    let before = used();
+
+    // The invalidations go to a subscriber that never reads them.
+    let [mut reader, mut subscriber] = [(); 2].map(|()| connect(&node.url));
+    let id = subscriber.call("CLIENT ID");
+    subscriber.call("SUBSCRIBE __redis__:invalidate");
+    assert_eq!(reader.call(&format!("CLIENT TRACKING ON REDIRECT {}", &id[1..])), "OK");
+    for round in 0..600 {
+        let keys: Vec<String> = (0..1000).map(|key| format!("absent:{round}:{key}")).collect();
+        assert_eq!(reader.call(&format!("EXISTS {}", keys.join(" "))), ":0");
+    }
+
+    let grown = used().saturating_sub(before);
+    assert!(grown < 48 << 20, "the node has grown by {} MiB", grown >> 20);
+    assert_eq!(reader.call("SET key value"), "OK");
 }
