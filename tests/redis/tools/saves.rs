@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
@@ -11,6 +12,7 @@ use redis::{Commands, pipe};
 use super::until_reply;
 use crate::cluster::nodes::{node, nodes};
 use crate::common::resp::connect;
+use crate::common::tools::{isolate, test_name};
 use crate::common::until::until;
 use crate::common::world::{World, port_of, redis};
 use crate::redis::migration::redis_server::{log_of, start};
@@ -176,11 +178,11 @@ async fn a_file_that_is_not_the_last_save_is_kept_under_another_name() {
         read("dump.rdb").expect("a save")
     };
 
-    let old = save("old");
+    save("oldest");
     fs::write(data.join("dump.rdb"), "REDIS").expect("written");
-    save("new");
+    let old = save("old");
     assert_eq!(read("dump.rdb.kept-1"), Ok(b"REDIS".to_vec()));
-    save("newer");
+    save("new");
     assert!(read("dump.rdb.kept-2").is_err());
 
     // With Redis, an operator restores a save by putting it back.
@@ -194,7 +196,7 @@ async fn a_file_that_is_not_the_last_save_is_kept_under_another_name() {
     .await;
     assert!(read("dump.rdb").is_err());
     assert_eq!(read("dump.rdb.kept-2"), Ok(old));
-    assert_eq!(connect(&node.url).call("GET k"), "newer");
+    assert_eq!(connect(&node.url).call("GET k"), "new");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -239,4 +241,25 @@ async fn a_save_loses_its_name_once_another_node_has_joined() {
     .await;
     assert_eq!(connect(&first.url).call("SAVE"), "ERR");
     assert!(!data.join("dump.rdb").exists());
+}
+
+#[test]
+#[ignore = "needs Linux: unshare"]
+fn a_save_succeeds_although_the_last_one_now_belongs_to_another_user() {
+    let body = async || {
+        let mut world = World::new();
+        let node = start(&mut world, &["--dir", "data"]).await;
+        let mut client = connect(&node.url);
+        assert_eq!(client.call("SAVE"), "OK");
+
+        let data = world.directory().join("data");
+        for name in ["dump.rdb", "dump.rdb.saved"] {
+            fs::set_permissions(data.join(name), fs::Permissions::from_mode(0o000)).expect("set");
+        }
+        assert_eq!(client.call("SAVE"), "OK");
+        assert!(data.join("dump.rdb.kept-1").exists());
+    };
+
+    // In a user namespace without a mapping, even root is subject to the modes of files.
+    isolate("-U", test_name(&body), body);
 }

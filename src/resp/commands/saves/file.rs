@@ -3,7 +3,7 @@
 //! ```text
 //! dump.rdb         the last save
 //! dump.rdb.new     the next one, while it is written
-//! dump.rdb.saved   the sizes and checksums of these two
+//! dump.rdb.saved   the size and checksum of the last save, and for a moment those of the next
 //! dump.rdb.kept-1  a file that had the name, but is not a current save of this node
 //! ```
 //!
@@ -61,14 +61,21 @@ impl SaveFile {
         at(&next, file.sync_all())?;
 
         self.rename_foreign()?;
-        let list = [self.own_fingerprint()?.unwrap_or_default(), fingerprint(&next)?].join("\n");
-        let next_list = self.sibling("saved.new");
-        let mut file = create(&next_list)?;
-        at(&next_list, file.write_all(list.as_bytes()).and_then(|()| file.sync_all()))?;
-        disk::replace(&Real, &next_list, &self.sibling("saved"))?;
-
+        let old = self.own_fingerprint()?.unwrap_or_default();
+        let new = fingerprint(&next)?;
+        self.write_list(&format!("{old}\n{new}"))?;
         disk::replace(&Real, &next, &self.0)?;
+
+        // From now on, the old save must be kept if an operator puts it back.
+        self.write_list(&new)?;
         Ok(now)
+    }
+
+    fn write_list(&self, list: &str) -> io::Result<()> {
+        let next = self.sibling("saved.new");
+        let mut file = create(&next)?;
+        at(&next, file.write_all(list.as_bytes()).and_then(|()| file.sync_all()))?;
+        disk::replace(&Real, &next, &self.sibling("saved"))
     }
 
     /// Removes an incomplete save, if there is one.
@@ -109,7 +116,7 @@ impl SaveFile {
         let mut list = Vec::new();
         match File::open(&path) {
             Ok(file) => _ = at(&path, file.take(LIST_BYTES_MAX).read_to_end(&mut list))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if is_not_ours(&error) => return Ok(None),
             Err(error) => return at(&path, Err(error)),
         }
 
