@@ -28,7 +28,7 @@ use sagedb_cli::output::{Format, complain, usage_line};
 use sagedb_cli::{ClientCommand, LeaderMove, RingCommand, hidden_arguments};
 use sagedb_types::http::ReplicaStatus;
 use tracing_subscriber::Layer as _;
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -198,6 +198,12 @@ fn exit_on_panic() {
     }));
 }
 
+/// Whether an event of the log may name a client's user or a key. Only debugging events name keys.
+fn may_have_user_data(event: &tracing::Metadata<'_>) -> bool {
+    let names_user = event.fields().iter().any(|field| field.name() == "user");
+    names_user || *event.level() > tracing::Level::INFO
+}
+
 fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
     let default = match &cli.command {
         CliCommand::Dev(_) => LOG_DEFAULT_DEV,
@@ -213,7 +219,9 @@ fn start(cli: Cli, line: &CommandLine) -> anyhow::Result<ExitCode> {
         LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
     };
-    tracing_subscriber::registry().with(filter).with(lines).init();
+    let hides = matches!(&cli.command, CliCommand::RedisServer(args) if args.hides_user_data());
+    let privacy = hides.then(|| filter_fn(|event| !may_have_user_data(event)));
+    tracing_subscriber::registry().with(filter).with(privacy).with(lines).init();
 
     planted::plant().map_err(anyhow::Error::msg)?;
     for ignored in &line.ignored {

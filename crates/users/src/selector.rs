@@ -58,6 +58,8 @@ impl Selector {
             "resetkeys" => self.keys.clear(),
             "allchannels" | "&*" => self.channels = vec![Glob::new("*")?],
             "resetchannels" => self.channels.clear(),
+            // Valkey writes this into its ACL files. Here, every user has all databases.
+            "alldbs" => {}
             "allcommands" | "+@all" => self.reset_commands(true),
             "nocommands" | "-@all" => self.reset_commands(false),
             lower => match rule.split_at_checked(1) {

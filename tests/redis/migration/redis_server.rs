@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use redis::cmd;
+use rustix::process::Signal;
 
 use super::start_redis;
+use crate::common::command::stop;
 use crate::common::http::fetch;
 use crate::common::node::Node;
 use crate::common::resp::connect;
@@ -217,7 +219,7 @@ async fn flags_of_redis_without_a_counterpart_are_refused_by_name() {
         ("--maxmemory-policy newest", "--maxmemory-policy allkeys-lru"),
         ("--maxmemory much --timeout -1 --maxclients 0", "--maxmemory --timeout --maxclients"),
         ("--tls-port 6380 --min-replicas-to-write 1", "SAGE_TLS_CERT --min-replicas-to-write"),
-        ("--unixsocket /run/s --hide-user-data-from-log yes", "--unixsocket --hide-user-data"),
+        ("--unixsocket /run/s --hide-user-data-from-log maybe", "--unixsocket --hide-user-data"),
         ("--loadmodule redisbloom.so --loadmodule rejson.so", "redisbloom.so"),
         ("--include loop.conf", "--include itself"),
         ("--bind 127.0.0.1 192.0.2.1", "--bind"),
@@ -233,4 +235,26 @@ async fn flags_of_redis_without_a_counterpart_are_refused_by_name() {
         ended.refused(&named.split(' ').collect::<Vec<_>>());
         assert!(!ended.stderr.contains("secret"), "{ended:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_directives_and_the_users_of_newer_releases_are_accepted() {
+    let mut world = World::new();
+    let file = "hide-user-data-from-log yes\nloglevel debug\nbackupdirname sealed\n\
+        backup-sealed-ttl 90\nhash-min-template-entries 3\noff-cpu-tracking no\n\
+        hash-rdb-load-template-disassembly-threshold 7\naof-offload-write-timeout 10 20\n\
+        user marlene on >pass ~* alldbs +@all\n";
+    fs::write(world.directory().join("valkey.conf"), file).expect("written");
+    let mut node = start(&mut world, &["valkey.conf"]).await;
+
+    let mut client = connect(&node.url);
+    for line in ["AUTH marlene pass", "SELECT 3", "SET diagnosis 1", "FLUSHDB"] {
+        assert_eq!(client.call(line), "OK", "{line}");
+    }
+
+    // The log is complete once the server has stopped.
+    assert_eq!(stop(&mut node, Signal::TERM).await, Some(0));
+    let log = log_of(&node);
+    assert!(log.contains("off-cpu-tracking"), "{log}");
+    assert!(!log.contains("marlene") && !log.contains("diagnosis"), "{log}");
 }

@@ -63,6 +63,11 @@ impl RedisServerArgs {
         self.translation.other.get("loglevel").map(String::as_str)
     }
 
+    /// Whether `--hide-user-data-from-log` is on.
+    pub(crate) fn hides_user_data(&self) -> bool {
+        self.translation.other.get("hide-user-data-from-log").is_some_and(|value| value == "yes")
+    }
+
     pub(crate) async fn run(self) -> anyhow::Result<ExitCode> {
         let Self { node, mut translation, has_file } = self;
         ensure!(node.join.is_empty(), "SAGE_JOIN needs `sage node`; this command runs a lone node");

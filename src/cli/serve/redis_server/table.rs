@@ -33,13 +33,13 @@ const TABLE: &[(&str, Meaning)] = &[
     ("user", User),
     ("aclfile", Other(text)),
     ("loglevel", Other(log_filter)),
-    ("protected-mode", Other(yes_or_no)),
+    ("protected-mode hide-user-data-from-log", Other(yes_or_no)),
     ("databases", Other(databases)),
     ("loadmodule", Other(built_in_module)),
     ("maxclients", Number { min: 1 }),
     ("timeout slowlog-max-len acllog-max-len tracking-table-max-keys", Number { min: 0 }),
     ("slowlog-log-slower-than", Number { min: -1 }),
-    ("daemonize cluster-enabled hide-user-data-from-log", Only("no")),
+    ("daemonize cluster-enabled", Only("no")),
     ("min-*-to-write socket-mark-id", Only("0")),
     ("bind-source-addr", Only("")),
     ("acl-pubsub-default", Only("resetchannels")),
@@ -52,7 +52,9 @@ const TABLE: &[(&str, Meaning)] = &[
     ("rename-command", Refused("deny the command in a `user` line instead, as with -flushall")),
     ("unixsocket", Refused("SageDB has no Unix socket, so connect over TCP")),
     ("save dbfilename rdb* stop-writes-on-bgsave-error *append* *aof-*", Persistence),
+    ("backupdirname backup-sealed-ttl", Persistence),
     // Encodings, memory and threads.
+    ("hash-*-template-*", Tuning),
     ("*-max-listpack-* *-max-ziplist-* *-max-intset-* list-compress-depth", Tuning),
     ("hll-* stream-node-* array-* vset-* lazyfree-* active* jemalloc-* lfu-*", Tuning),
     ("maxmemory-samples maxmemory-eviction-tenacity disable-thp oom-score-*", Tuning),
@@ -70,7 +72,7 @@ const TABLE: &[(&str, Meaning)] = &[
     ("min-*-max-lag propagation-error-behavior cluster-* tls-* unixsocketperm", Tuning),
     // Logs and diagnostics.
     ("logfile syslog-* crash-* latency-* key-memory-histograms ignore-warnings", Tuning),
-    ("slowlog-entry-* commandlog-* log-format log-timestamp-format", Tuning),
+    ("slowlog-entry-* commandlog-* log-format log-timestamp-format off-cpu-tracking", Tuning),
     ("pidfile supervised always-show-logo *proc-title* locale-collate", Tuning),
 ];
 
@@ -205,6 +207,7 @@ fn check_form(Directive { name, values, .. }: &Directive) -> anyhow::Result<Mean
         }
         "save" => (words.len().is_multiple_of(2) && are_numbers(&words), "pairs of numbers"),
         "oom-score-adj-values" => (words.len() == 3 && are_numbers(&words), "three numbers"),
+        "aof-offload-write-timeout" => (words.len() == 2 && are_numbers(&words), "two numbers"),
         "latency-tracking-info-percentiles" => (are_numbers(&words), "numbers"),
         "client-output-buffer-limit" => {
             let is_limit = |limit: &[&str]| limit.len() == 4 && are_numbers(&limit[3..]);
