@@ -17,6 +17,7 @@ use super::cluster::moving;
 use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
 use super::foreign::{self, ForeignKeys};
 use super::indexes::{self, IndexMode};
+use super::probe::is_stopping;
 use super::progress::SourceCounters;
 use super::source::{MigrationSource, StreamOffset};
 use super::target::{ImportTxn, Importer, MigrationTarget};
@@ -128,7 +129,7 @@ pub(super) async fn receive(
             };
             tokio::select! {
                 failed = read(&mut reader, &mut position, &memory, &sender) => failed,
-                failed = acknowledge(&mut writer, counters) => failed,
+                failed = acknowledge(&mut writer, source, counters) => failed,
             }
         };
 
@@ -164,9 +165,22 @@ async fn read(
 }
 
 /// Reports only what is durable, so that `WAIT` and `SHUTDOWN` at the source wait for it.
-async fn acknowledge(writer: &mut RespWriter, counters: &SourceCounters) -> anyhow::Result<()> {
+///
+/// `FAILOVER` promotes the first replica that has the whole stream, so we report one byte less.
+/// That satisfies `WAIT`, which adds a `GETACK` to the stream. Only a shutdown needs the last byte.
+async fn acknowledge(
+    writer: &mut RespWriter,
+    source: &MigrationSource,
+    counters: &SourceCounters,
+) -> anyhow::Result<()> {
+    let server = source.primary();
+    let mut probe = None;
     loop {
-        writer.send(&["REPLCONF", "ACK", &counters.applied.load(Relaxed).to_string()]).await?;
+        let offset = counters.applied.load(Relaxed);
+        writer.send(&["REPLCONF", "ACK", &offset.saturating_sub(1).to_string()]).await?;
+        if is_stopping(&server, &mut probe).await.unwrap_or(false) {
+            writer.send(&["REPLCONF", "ACK", &offset.to_string()]).await?;
+        }
         sleep(ACK_INTERVAL).await;
     }
 }

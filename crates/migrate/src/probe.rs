@@ -23,6 +23,21 @@ pub(super) struct WritePosition {
     /// The changes by clients since the last save, if the server reports them. Unlike the stream,
     /// this count tells their deletions from expiry.
     pub(super) changes: Option<u64>,
+    /// The keys and fields that have expired, if the server counts those as changes, too.
+    pub(super) expired: Option<u64>,
+}
+
+impl WritePosition {
+    /// Whether the count of changes shows no write of a client since an `earlier` position. A save
+    /// resets that count.
+    pub(super) fn is_unchanged_since(&self, earlier: &Self) -> bool {
+        match (self.expired.zip(earlier.expired), earlier.changes) {
+            (Some((now, then)), Some(changes)) => {
+                self.changes <= Some(changes.saturating_add(now.saturating_sub(then)))
+            }
+            _ => [earlier.changes, Some(0)].contains(&self.changes),
+        }
+    }
 }
 
 /// The fields of `INFO`.
@@ -48,6 +63,19 @@ impl SourceInfo {
         !self.text("master_host").is_empty()
     }
 
+    /// The position of a primary.
+    fn position(&self) -> WritePosition {
+        let version = self.text("valkey_version").split('.').map_while(|part| part.parse().ok());
+        let counts_expiry = version.collect::<Vec<u32>>()[..] >= [9, 2][..];
+        let expired =
+            ["expired_keys", "expired_fields"].iter().filter_map(|name| self.number(name));
+        WritePosition {
+            offset: self.number("master_repl_offset").unwrap_or(0),
+            changes: self.number("rdb_changes_since_last_save"),
+            expired: counts_expiry.then(|| expired.fold(0, u64::saturating_add)),
+        }
+    }
+
     pub(super) fn number(&self, name: &str) -> Option<u64> {
         self.text(name).parse().ok()
     }
@@ -55,6 +83,20 @@ impl SourceInfo {
     fn text(&self, name: &str) -> &str {
         self.0.get(name).map_or("", String::as_str)
     }
+}
+
+/// Whether `server` waits for its replicas before it shuts down. `slot` keeps a connection.
+pub(super) async fn is_stopping(
+    server: &Endpoint,
+    slot: &mut Option<RespClient>,
+) -> anyhow::Result<bool> {
+    let mut connection = match slot.take() {
+        Some(connection) => connection,
+        None => server.connect(PROBE_TIMEOUT).await?,
+    };
+    let fields = connection.info("server").await?;
+    *slot = Some(connection);
+    Ok(fields.iter().any(|(name, _)| name == "shutdown_in_milliseconds"))
 }
 
 /// The position of `server`, or of its primary if it is a replica.
@@ -68,9 +110,7 @@ pub(super) async fn write_position(
     let mut info = SourceInfo::read(connection).await?;
     for _ in 0..CHAIN_MAX {
         if !info.is_replica() {
-            let offset = info.number("master_repl_offset").unwrap_or(0);
-            let changes = info.number("rdb_changes_since_last_save");
-            return Ok(WritePosition { offset, changes });
+            return Ok(info.position());
         }
 
         let port = info.text("master_port").parse().map_err(|_| invalid())?;
@@ -89,4 +129,35 @@ pub(super) async fn write_position(
         })?;
     }
     bail!("it is a replica of other replicas; give the URL of their primary")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether 100 changes and 50 expired keys, and then these, show a client's write.
+    fn is_written(valkey: &str, changes: u64, expired: u64) -> bool {
+        let position = |changes: u64, expired: u64| {
+            let fields = [
+                ("valkey_version", valkey.to_owned()),
+                ("rdb_changes_since_last_save", changes.to_string()),
+                ("expired_keys", expired.to_string()),
+            ];
+            SourceInfo(fields.map(|(name, value)| (name.to_owned(), value)).into()).position()
+        };
+        !position(changes, expired).is_unchanged_since(&position(100, 50))
+    }
+
+    #[test]
+    fn expiry_is_no_write_even_if_the_source_counts_it_as_a_change() {
+        for valkey in ["9.2.0", "9.10.1", "10.0.0"] {
+            assert!(!is_written(valkey, 107, 57), "{valkey}");
+            assert!(!is_written(valkey, 3, 57), "{valkey} after a save");
+            assert!(is_written(valkey, 108, 57), "{valkey}");
+        }
+        for other in ["", "9.1.3"] {
+            assert!(!is_written(other, 100, 57), "{other}");
+            assert!(is_written(other, 101, 57), "{other}");
+        }
+    }
 }

@@ -124,11 +124,8 @@ impl<'a> Monitor<'a> {
             writes += self.sum(|source| &source.deletions);
         }
 
-        // A save resets the count of changes.
         let is_unchanged = self.positions.as_ref().is_some_and(|old| {
-            old.iter()
-                .zip(&positions)
-                .all(|(old, new)| [old.changes, Some(0)].contains(&new.changes))
+            old.iter().zip(&positions).all(|(old, new)| new.is_unchanged_since(old))
         });
         if writes != self.writes || !is_unchanged {
             self.last_write = Instant::now();

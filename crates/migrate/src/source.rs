@@ -107,11 +107,10 @@ impl MigrationSource {
 
     /// Sends `PSYNC` for the stream from an offset on. Returns the fields of the reply.
     async fn psync(
-        &self,
+        mut connection: RespClient,
         history: &str,
         offset: &str,
     ) -> anyhow::Result<(RespClient, Vec<String>)> {
-        let mut connection = self.connect().await?;
         // Without a version, Valkey refuses to send hashes with fields that expire.
         for args in
             [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.0.0"]]
@@ -133,7 +132,8 @@ impl MigrationSource {
         position: &mut StreamOffset,
     ) -> anyhow::Result<Option<RespClient>> {
         let next = (position.offset + 1).to_string();
-        let (connection, reply) = self.psync(&position.history, &next).await?;
+        let (connection, reply) =
+            Self::psync(self.connect().await?, &position.history, &next).await?;
         if reply[0] != "CONTINUE" {
             return Ok(None);
         }
@@ -154,7 +154,7 @@ impl MigrationSource {
             file.write_all(bytes).context("a temporary file; TMPDIR says where")
         };
 
-        let stream = match self.psync("?", "-1").await {
+        let stream = match Self::psync(self.connect().await?, "?", "-1").await {
             Ok((mut connection, reply)) => {
                 let [_, history, offset] = &reply[..] else { bail!(invalid()) };
                 let position =
@@ -179,19 +179,11 @@ impl MigrationSource {
     }
 }
 
-/// Whether a command is disabled or denied. Hosted services use their own error texts for that.
+/// Whether a command is refused for good. Hosted services use their own error texts for that.
 fn is_forbidden(error: &anyhow::Error) -> bool {
-    const PHRASES: [&str; 7] = [
-        "noperm",
-        "unknown",
-        "disabled",
-        "not allowed",
-        "supported",
-        "not available",
-        "restricted",
-    ];
-    let reply = error.downcast_ref::<ErrorReply>().map(|reply| reply.0.to_lowercase());
-    reply.is_some_and(|reply| PHRASES.iter().any(|phrase| reply.contains(phrase)))
+    const FAILURES: [&str; 2] = ["NOAUTH", "ERR BGSAVE failed"];
+    let Some(ErrorReply(reply)) = error.downcast_ref() else { return false };
+    !is_transient(error) && !FAILURES.iter().any(|failure| reply.starts_with(failure))
 }
 
 /// Reads the file that follows `+FULLRESYNC`. It has a length in front, or a random mark on both
