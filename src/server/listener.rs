@@ -11,6 +11,7 @@ use rustix::net::sockopt::set_ipv6_v6only;
 use rustix::process::geteuid;
 use sagedb_base::tls::{Tls, TlsFiles};
 use sagedb_rpc::{Dialer, PeerSecret};
+use sagedb_types::url::host_and_port;
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::server::ServerOptions;
@@ -37,7 +38,9 @@ impl BoundPort {
             ConnectionLimiter::limit_process(max);
         }
 
-        let tls = options.tls.as_ref().map(Tls::load).transpose()?;
+        let hosts = options.replicas.iter().map(|replica| host_and_port(&replica.url).0.to_owned());
+        let tls =
+            options.tls.as_ref().map(|files| Tls::load(files, hosts.collect())).transpose()?;
         let secrets = options.tls.iter().flat_map(TlsFiles::keys).chain(options.access.files());
         for path in secrets {
             warn_of_exposure(path);

@@ -63,8 +63,12 @@ impl Authority {
 
     /// A certificate for this machine that expires in so many days.
     pub(crate) fn sign(&self, days: i64) -> (Certificate, KeyPair) {
+        self.sign_for("127.0.0.1", days)
+    }
+
+    pub(crate) fn sign_for(&self, host: &str, days: i64) -> (Certificate, KeyPair) {
         let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new(["127.0.0.1".into()]).expect("an address");
+        let mut params = CertificateParams::new([host.into()]).expect("an address");
         params.not_after = in_days(days).into();
         (params.signed_by(&key, &self.issuer).expect("a certificate"), key)
     }

@@ -399,12 +399,29 @@ async fn a_server_refuses_certificates_that_can_not_work() {
         let args = [&["shard", "--port", "1", "--data", "none"], flags].concat();
         world.launch("server", sage(), &args)
     };
+    let pem = |label: &str, body: &str| {
+        format!("-----BEGIN {label} KEY-----\n{body}\n-----END {label} KEY-----\n")
+    };
+    let ed448 = format!("MEcCAQAwBQYDK2VxBDsEOQ{}==", "A".repeat(76));
+    for (name, text) in [
+        ("pkcs8.key", pem("ENCRYPTED PRIVATE", "AAAA")),
+        ("legacy.key", pem("EC PRIVATE", "Proc-Type: 4,ENCRYPTED\n\nAAAA")),
+        ("ed448.key", pem("PRIVATE", &ed448)),
+    ] {
+        fs::write(world.directory().join(name), text).expect("written");
+    }
+    world.shell("", "cat certs/ca.pem certs/a.pem > reversed.pem").await.exited(0);
+
     let tls = |cert, key| ["--tls-ca", "certs/ca.pem", "--tls-cert", cert, "--tls-key", key];
     for (flags, reason) in [
         (&["--tls-cert", "certs/a.pem"][..], "--tls-key"),
         (&tls("certs/a.pem", "certs/b.key"), "certs/a.pem"),
         (&tls("certs/none.pem", "certs/a.key"), "certs/none.pem"),
         (&tls("certs/ca.pem", "certs/ca.key"), "sage cert new"),
+        (&tls("certs/a.pem", "pkcs8.key"), "the private key is encrypted"),
+        (&tls("certs/a.pem", "legacy.key"), "the private key is encrypted"),
+        (&tls("certs/a.pem", "ed448.key"), "type or curve is not supported"),
+        (&tls("reversed.pem", "certs/a.key"), "in the wrong order"),
         (&["--replicas", "https://127.0.0.1:2"], "--tls-cert"),
     ] {
         run(&shard(flags)).await.refused(&[reason]);
@@ -416,4 +433,22 @@ async fn a_server_refuses_certificates_that_can_not_work() {
         }
     }
     assert!(!world.directory().join("more").exists(), "nothing was made");
+}
+
+#[tokio::test]
+async fn a_renewed_certificate_without_the_name_of_its_server_is_not_used() {
+    let mut world = World::new();
+    let ours = Authority::new("ours");
+    let (node, _) = hostile_clients::start(&mut world, &ours, 100).await;
+
+    let (certificate, key) = ours.sign_for("elsewhere.test", 100);
+    for (name, text) in [("a.pem", certificate.pem()), ("a.key", key.serialize_pem())] {
+        fs::write(world.directory().join("certs").join(name), text).expect("written");
+    }
+    until_ready(&world, &node).await;
+    until("the server reports it", async || {
+        let log = fs::read_to_string(node.launch.log()).expect("a log");
+        if log.contains("is not valid for 127.0.0.1") { Ok(()) } else { Err(log) }
+    })
+    .await;
 }

@@ -1,6 +1,7 @@
 //! What every part of a SageDB server may use: its limits, logs, threads and TLS, and the hooks for
 //! tests. `docs/architecture.md` lists the layers.
 
+pub mod foreign_tls;
 pub mod invariants;
 pub mod knobs;
 pub mod limits;
@@ -13,5 +14,6 @@ pub mod program;
 pub mod runtime;
 pub mod small;
 pub mod socket;
+pub mod text;
 pub mod tls;
 pub mod upload;

@@ -33,7 +33,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
-use sagedb_client::tls::{authorities, certificates, private_key, provider, without_resumption};
+use sagedb_client::tls::{KEY_TYPES, certificates, private_key, provider, without_resumption};
 use sagedb_types::http::{CertificateKind, CertificateStatus};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
@@ -89,9 +89,9 @@ pub struct Tls {
 
 impl Tls {
     /// Reads the files. Fails if the key does not belong to the certificate, or if the certificate
-    /// has expired or is of another authority.
-    pub fn load(files: &TlsFiles) -> Result<Self, TlsError> {
-        let watched = Arc::new(WatchedFiles::load(files.clone())?);
+    /// has expired or is of another authority. Peers reach this process at `hosts`.
+    pub fn load(files: &TlsFiles, hosts: Vec<String>) -> Result<Self, TlsError> {
+        let watched = Arc::new(WatchedFiles::load(files.clone(), hosts)?);
         let mut client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsError::new(&files.cert, error))?
@@ -127,30 +127,6 @@ impl Tls {
     }
 }
 
-/// The settings of a client of another system. It trusts the authorities in a file, or those of the
-/// operating system. `identity` is the certificate that it presents, and its key.
-#[expect(clippy::missing_panics_doc, reason = "no argument can cause it")]
-pub fn for_other_systems(
-    authority: Option<&Path>,
-    identity: Option<(&Path, &Path)>,
-) -> Result<ClientConfig, TlsError> {
-    let of_system = || {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        Ok(Arc::new(roots))
-    };
-    let builder = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default versions")
-        .with_root_certificates(authority.map_or_else(of_system, authorities)?);
-
-    let Some((cert, path)) = identity else { return Ok(builder.with_no_client_auth()) };
-    let key = private_key(path)?;
-    builder
-        .with_client_auth_cert(certificates(cert)?, key)
-        .map_err(|error| TlsError::new(path, error))
-}
-
 /// Opens TLS on a connection to `host`.
 ///
 /// # Errors
@@ -168,6 +144,8 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
 /// The files of a process, and their last valid content.
 struct WatchedFiles {
     files: TlsFiles,
+    /// The names that a renewed certificate must keep.
+    hosts: Vec<String>,
     current: Mutex<Current>,
 }
 
@@ -183,11 +161,21 @@ struct Current {
 type Changed = [Option<(SystemTime, u64)>; 5];
 
 impl WatchedFiles {
-    fn load(files: TlsFiles) -> Result<Self, TlsError> {
+    fn load(files: TlsFiles, hosts: Vec<String>) -> Result<Self, TlsError> {
         let changed = changed(&files);
         let credentials = Arc::new(Credentials::read(&files)?);
         let current = Mutex::new(Current { credentials, read: changed, refused: changed });
-        Ok(Self { files, current })
+        Ok(Self { files, hosts, current })
+    }
+
+    /// Reads the files, unless peers that accept the `old` certificate would refuse the new one.
+    fn read_renewed(&self, old: &Credentials) -> Result<Credentials, TlsError> {
+        let new = Credentials::read(&self.files)?;
+        let Some(host) = self.hosts.iter().find(|host| old.names(host) && !new.names(host)) else {
+            return Ok(new);
+        };
+        let reason = format!("it is not valid for {host}, at which peers reach this server");
+        Err(TlsError::new(&self.files.cert, reason))
     }
 
     /// Reads the files again if they have changed.
@@ -195,7 +183,7 @@ impl WatchedFiles {
         let mut current = self.current.lock();
         let changed = changed(&self.files);
         if changed != current.read {
-            match Credentials::read(&self.files) {
+            match self.read_renewed(&current.credentials) {
                 Ok(credentials) => {
                     let cert = self.files.cert.display();
                     let ca = self.files.authority.display();
@@ -331,13 +319,12 @@ impl Credentials {
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
         let server_verifier = server_verifier.build().map_err(unusable)?;
 
-        let key = private_key(&files.key)?;
-        let chain = certificates(&files.cert)?;
+        let key = Arc::new(certified_key(&files.cert, &files.key)?);
+        let chain = &key.cert;
         // Other processes check the certificate in the same way.
         let now = UnixTime::now();
         client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map_err(failed)?;
-        let own_expiry = first_to_expire(&chain, &trusted, &*client_verifier, now);
-        let key = Arc::new(CertifiedKey::from_der(chain, key, &provider()).map_err(failed)?);
+        let own_expiry = first_to_expire(chain, &trusted, &*client_verifier, now);
 
         let read = |(cert, key): &(PathBuf, PathBuf)| read_public(cert, key, &*client_verifier);
         let (public, public_expiry) = files.public.as_ref().map(read).transpose()?.unzip();
@@ -357,6 +344,11 @@ impl Credentials {
         Ok(Self { key, server: Arc::new(server), server_verifier, first_to_expire })
     }
 
+    /// Whether the certificate for peers is valid for `host`.
+    fn names(&self, host: &str) -> bool {
+        is_valid_for(&self.key.cert[0], host)
+    }
+
     fn expiry(&self) -> Option<CertificateStatus> {
         let (kind, expires) = self.first_to_expire?;
         let expires = expires.as_secs();
@@ -366,16 +358,29 @@ impl Credentials {
     }
 }
 
+/// Reads a chain of certificates, and the private key of the first one.
+fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+    let signer = provider().key_provider.load_private_key(private_key(key)?).map_err(|_| {
+        TlsError::new(key, format!("the key's type or curve is not supported; use {KEY_TYPES}"))
+    })?;
+    let chain = certificates(cert)?;
+
+    let starting_at = |at: usize| CertifiedKey::new(chain[at..].to_vec(), Arc::clone(&signer));
+    let Err(error) = starting_at(0).keys_match() else { return Ok(starting_at(0)) };
+    if (1..chain.len()).any(|at| starting_at(at).keys_match().is_ok()) {
+        let reason = "the certificates are in the wrong order; put the server's own one first";
+        return Err(TlsError::new(cert, reason));
+    }
+    Err(TlsError::new(cert, error))
+}
+
 /// Reads and checks the public certificate. Also returns when the first one of its chain expires.
 fn read_public(
     cert: &Path,
     key: &Path,
     verifier: &dyn ClientCertVerifier,
 ) -> Result<(Arc<CertifiedKey>, Option<UnixTime>), TlsError> {
-    let private = private_key(key)?;
-    let public = CertifiedKey::from_der(certificates(cert)?, private, &provider());
-    let public = public.map_err(|error| TlsError::new(cert, error))?;
-
+    let public = certified_key(cert, key)?;
     let chain = public_chain(&public.cert).map_err(|reason| TlsError::new(cert, reason))?;
     let expires = chain.into_iter().filter_map(|cert| not_after(cert, verifier)).min();
     Ok((Arc::new(public), expires))

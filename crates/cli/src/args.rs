@@ -1,8 +1,8 @@
 //! Arguments that several commands share, and the checks of their values.
 
+use std::env;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{env, fs};
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -10,7 +10,7 @@ use clap::{Args, value_parser};
 use keyspace::redis::names;
 use percent_encoding::percent_decode_str;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, REQUEST_TIMEOUT_MAX};
-use sagedb_base::tls;
+use sagedb_base::{text, tls};
 use sagedb_client::Client;
 use sagedb_migrate::{Endpoint, MigrationTarget};
 use sagedb_types::kv::consistency::Consistency;
@@ -173,7 +173,7 @@ impl RemoteArgs {
                 bail!("{TOKEN} and --token-file (SAGE_TOKEN_FILE) name two users; unset one")
             }
             Some(file) => {
-                let token = fs::read_to_string(file);
+                let token = text::read(file);
                 Some(token.with_context(|| file.display().to_string())?)
             }
             None => token.or(login),

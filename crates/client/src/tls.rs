@@ -1,6 +1,7 @@
 //! The TLS settings of clients. Servers share the provider and the readers of PEM files.
 
 use std::fmt::Display;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,6 +11,9 @@ use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
+
+/// The keys that the [`provider`] supports.
+pub const KEY_TYPES: &str = "P-256, P-384, Ed25519, or RSA with at least 2,048 bits";
 
 /// A file can't be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -28,10 +32,7 @@ impl TlsError {
     /// The library's own message would quote the file, which may have a private key.
     fn in_pem(path: &Path, error: &pem::Error) -> Self {
         match error {
-            pem::Error::Io(error) => Self::new(path, error),
-            pem::Error::NoItemsFound => {
-                Self::new(path, "there is no unencrypted private key in it")
-            }
+            pem::Error::NoItemsFound => Self::new(path, "there is no private key in it"),
             _ => Self::new(path, "this is not valid PEM; has the file lost its line breaks?"),
         }
     }
@@ -43,6 +44,8 @@ pub fn explain(error: String) -> String {
         "the server's certificate is that of an authority, such as a self-signed one from \
          `openssl req -x509`; make one for the server with `sage cert new`"
             .into()
+    } else if error.contains("UnsupportedSignatureAlgorithm") {
+        format!("a certificate is signed with an unsupported curve or hash; use {KEY_TYPES}")
     } else {
         error
     }
@@ -85,8 +88,9 @@ pub fn without_resumption(mut client: ClientConfig) -> ClientConfig {
 
 /// Reads the certificates of a PEM file. Fails if it has none.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let certificates: Vec<_> = read.map_err(|error| TlsError::in_pem(path, &error))?;
+    let text = read_pem(path)?;
+    let read = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let certificates = read.map_err(|error| TlsError::in_pem(path, &error))?;
     if certificates.is_empty() {
         return Err(TlsError::new(path, "there is no certificate in it"));
     }
@@ -95,7 +99,21 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 
 /// Reads the first private key of a PEM file.
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::in_pem(path, &error))
+    let text = read_pem(path)?;
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
+        if text.contains("ENCRYPTED") {
+            TlsError::new(path, "the private key is encrypted; decrypt it with `openssl pkey`")
+        } else {
+            TlsError::in_pem(path, &error)
+        }
+    })
+}
+
+/// Reads the ASCII of a file, which is all that PEM has outside of comments. Decoding would not do:
+/// files that were joined with `cat` can have a byte order mark and an encoding each.
+fn read_pem(path: &Path) -> Result<String, TlsError> {
+    let bytes = fs::read(path).map_err(|error| TlsError::new(path, error))?;
+    Ok(bytes.into_iter().filter(|byte| *byte != 0 && byte.is_ascii()).map(char::from).collect())
 }
 
 /// Reads the certificate authorities of a PEM file.

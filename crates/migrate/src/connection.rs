@@ -45,10 +45,10 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Parses `redis://USER:PASSWORD@HOST:PORT`. `tls` is called if the scheme is `rediss`.
+    /// Parses `redis://USER:PASSWORD@HOST:PORT`. `tls` gets the host if the scheme is `rediss`.
     pub fn parse(
         text: &str,
-        tls: impl FnOnce() -> anyhow::Result<ClientConfig>,
+        tls: impl FnOnce(&str) -> anyhow::Result<ClientConfig>,
     ) -> anyhow::Result<Self> {
         let text = if text.contains("://") { text.to_owned() } else { format!("redis://{text}") };
         let url = Url::parse(&text)?;
@@ -59,12 +59,13 @@ impl Endpoint {
         );
 
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let host = url.host_str().context("it has no host")?.trim_matches(['[', ']']);
         Ok(Self {
-            host: url.host_str().context("it has no host")?.trim_matches(['[', ']']).to_owned(),
+            host: host.to_owned(),
             port: url.port().unwrap_or(6379),
             user: Some(decode(url.username())).filter(|user| !user.is_empty()),
             password: url.password().map(decode),
-            tls: (url.scheme() == "rediss").then(tls).transpose()?,
+            tls: (url.scheme() == "rediss").then(|| tls(host)).transpose()?,
         })
     }
 
@@ -84,7 +85,9 @@ impl Endpoint {
                     let handshake = tls::connect(config, &self.host, Box::pin(socket));
                     let secured =
                         timeout(CONNECT_TIMEOUT, handshake).await.map_err(io::Error::from);
-                    Box::pin(secured.context("no TLS handshake; does it expect plain text?")??)
+                    let secured =
+                        secured.context("no TLS handshake; does it expect plain text?")?;
+                    Box::pin(secured.map_err(suggest_pinning)?)
                 }
                 None => Box::pin(socket),
             };
@@ -100,6 +103,14 @@ impl Endpoint {
         };
         connect.await.with_context(|| self.to_string())
     }
+}
+
+fn suggest_pinning(error: io::Error) -> anyhow::Error {
+    if !error.to_string().starts_with("invalid peer certificate") {
+        return error.into();
+    }
+    anyhow::Error::new(error)
+        .context("to trust the server's certificate, add it to --source-tls-ca")
 }
 
 impl Display for Endpoint {

@@ -104,7 +104,7 @@ fn pattern(prefix: &str) -> String {
 
 /// Reads an ACL file, or the JSON of version 0.1.0.
 pub fn read(path: &Path) -> Result<UserTable, String> {
-    let text = fs::read_to_string(path).map_err(|error| error.to_string());
+    let text = sagedb_base::text::read(path).map_err(|error| error.to_string());
     text.and_then(|text| parse(&text)).map_err(|reason| format!("{}: {reason}", path.display()))
 }
 

@@ -136,7 +136,7 @@ fn parse(
     let invalid = |error: serde_json::Error| Error::InvalidJson(error.to_string());
     let mut start = 0;
     for (number, end) in memchr::memchr_iter(b'\n', lines).chain([lines.len()]).enumerate() {
-        let line = &lines[start..end];
+        let line = lines[start..end].trim_ascii_end();
         start = end + 1;
 
         let is_header = line.starts_with(br#"{"format":"#);

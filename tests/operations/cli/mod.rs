@@ -1,6 +1,7 @@
 //! The command line: what commands print, how they exit, and what they refuse.
 
 mod mistakes;
+mod saved_files;
 mod waiting;
 
 use rustix::process::Signal;

@@ -8,6 +8,7 @@ mod newer_writes;
 mod old_volume;
 mod other_images;
 pub(crate) mod redis_server;
+mod sources;
 
 use std::fs;
 use std::sync::Arc;

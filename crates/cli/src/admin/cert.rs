@@ -72,7 +72,7 @@ impl CertArgs {
         let cert = dir.join("ca.pem");
         let key = dir.join("ca.key");
         let authority = if key.exists() {
-            let text = fs::read_to_string(&key).with_context(|| key.display().to_string())?;
+            let text = sagedb_base::text::read(&key).with_context(|| key.display().to_string())?;
             // The library's own message would quote the file.
             let pair = KeyPair::from_pem(&text).ok();
             pair.with_context(|| format!("{} is not a private key in PEM", key.display()))?
@@ -97,7 +97,7 @@ impl CertArgs {
 
             create(&files.key, &pair.serialize_pem(), OWNER)?;
             create(&files.cert, &signed.pem(), EVERYBODY)?;
-            Tls::load(&files).context("the authority was not made by `sage cert`")?;
+            Tls::load(&files, Vec::new()).context("the authority was not made by `sage cert`")?;
         }
 
         let made = hosts.iter().map(|host| format!("{host}.pem {host}.key")).collect::<Vec<_>>();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use sagedb_base::limits::{TXN_BODY_BYTES_MAX, VALUE_BYTES_MAX};
+use sagedb_base::text;
 use sagedb_client::{Client, ClientError, WriteOptions};
 use sagedb_types::code::Code;
 use sagedb_types::http::{DeletedBody, PATH_BATCH, PATH_TXN, WriteBody};
@@ -156,6 +157,9 @@ impl PutArgs {
             }
             (None, _) => read(io::stdin().lock(), "stdin", VALUE_BYTES_MAX)?,
         };
+
+        // Any other value keeps its bytes.
+        let data = if self.json { text::decode(&data)?.into() } else { data };
 
         let kind = match (self.json, self.bytes) {
             (true, _) => ValueKind::Json,
@@ -386,7 +390,7 @@ impl BodyArgs {
     async fn send<T: for<'a> Deserialize<'a>>(self, path: &'static str) -> anyhow::Result<T> {
         let client = self.remote.client()?;
         let json = match self.json.as_str() {
-            "-" => read(io::stdin().lock(), "stdin", TXN_BODY_BYTES_MAX)?,
+            "-" => text::decode(&read(io::stdin().lock(), "stdin", TXN_BODY_BYTES_MAX)?)?.into(),
             _ => self.json.into_bytes(),
         };
         let name = self.remote.write_id(self.once.idempotency_key);

@@ -125,7 +125,8 @@ impl<'a> RestoreChunks<'a> {
     ) -> anyhow::Result<Self> {
         let planned = plan.chunks.iter();
         let may_repeat_keys = plan.may_repeat_keys;
-        Ok(Self { reader: input.open()?, offset: 0, planned, may_repeat_keys, only })
+        let (reader, _) = input.open_text()?;
+        Ok(Self { reader, offset: 0, planned, may_repeat_keys, only })
     }
 
     /// The lines of the next request; `None` at the end of the file.

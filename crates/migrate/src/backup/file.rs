@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use anyhow::{Context, bail, ensure};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use keyspace::collections::PageBounds;
 use keyspace::rdb::FileReader;
 use sagedb_base::limits::{BACKUP_LINE_BYTES_MAX, VALUE_BYTES_MAX};
@@ -244,7 +246,7 @@ impl Checker {
             let format = &header.format;
             ensure!(format == BACKUP_FORMAT, "its format is {format}, not {BACKUP_FORMAT}");
             self.header = Some(header);
-            self.digest.update(line);
+            self.hash(line);
             return Ok(false);
         }
 
@@ -259,10 +261,16 @@ impl Checker {
             return Ok(false);
         }
 
-        self.digest.update(line);
+        self.hash(line);
         self.bytes += line.len() as u64;
         self.keys += u64::from(!is_continuation(line));
         Ok(true)
+    }
+
+    /// Adds a line to the checksum as it was written, before any conversion to CRLF.
+    fn hash(&mut self, line: &[u8]) {
+        self.digest.update(line.strip_suffix(b"\r\n").unwrap_or(&line[..line.len() - 1]));
+        self.digest.update(b"\n");
     }
 
     /// Fails if a backup has no last line. Other files need none.
@@ -272,6 +280,15 @@ impl Checker {
         Ok(())
     }
 }
+
+/// The first bytes of compressed files, and the names of their formats.
+const COMPRESSIONS: [(&[u8], &str); 5] = [
+    (b"\x1f\x8b", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "zstd"),
+    (b"\xfd7zXZ", "xz"),
+    (b"BZh", "bzip2"),
+    (b"PK\x03\x04", "zip"),
+];
 
 /// Whether the content can be read only once.
 fn is_pipe(path: &Path) -> bool {
@@ -358,8 +375,21 @@ impl BackupInput {
         Ok(Self::temporary(copy.into_inner()?))
     }
 
+    /// Reads its text from the beginning, in UTF-8. Also returns whether it is in UTF-16.
+    pub(crate) fn open_text(&self) -> anyhow::Result<(Box<dyn BufRead + Send>, bool)> {
+        let mut bytes = self.open()?;
+        let start = bytes.fill_buf()?;
+        if let Some((_, format)) = COMPRESSIONS.iter().find(|(magic, _)| start.starts_with(magic)) {
+            bail!("it is compressed with {format}; decompress it first");
+        }
+
+        let is_utf16 = Encoding::for_bom(start).is_some_and(|(encoding, _)| encoding != UTF_8);
+        let text = DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(bytes);
+        Ok((Box::new(BufReader::with_capacity(READ_BYTES, text)), is_utf16))
+    }
+
     /// Reads it from the beginning.
-    pub(crate) fn open(&self) -> io::Result<Box<dyn BufRead + Send>> {
+    fn open(&self) -> io::Result<Box<dyn BufRead + Send>> {
         Ok(match &self.copy {
             Some(copy) => {
                 let mut copy = copy.try_clone()?;
@@ -386,6 +416,7 @@ pub struct Line<'a> {
 /// The lines of a file or of stdin.
 pub struct Lines {
     reader: Box<dyn BufRead + Send>,
+    is_utf16: bool,
     line: Vec<u8>,
     number: u64,
     /// Where the next line begins.
@@ -400,11 +431,11 @@ pub struct Lines {
 impl Lines {
     /// Starts at the first line.
     pub fn open(input: &BackupInput) -> anyhow::Result<Self> {
-        let reader = input.open()?;
+        let (reader, is_utf16) = input.open_text()?;
         let (line, incomplete, checker) = Default::default();
         let span = input.span.clone();
         let ranges = input.ranges.clone();
-        Ok(Self { reader, line, number: 0, offset: 0, span, ranges, incomplete, checker })
+        Ok(Self { reader, is_utf16, line, number: 0, offset: 0, span, ranges, incomplete, checker })
     }
 
     /// The next line of a key; `None` at the end.
@@ -429,12 +460,21 @@ impl Lines {
                 bail!("line {} is longer than any value", self.number);
             }
             if !self.line.ends_with(b"\n") {
-                let is_cut = self.checker.header.is_some() && !self.line.ends_with(b"}");
+                let is_cut =
+                    self.checker.header.is_some() && !self.line.trim_ascii_end().ends_with(b"}");
                 ensure!(!is_cut, "it is incomplete: it ends within line {}", self.number);
                 self.line.push(b'\n');
             }
 
-            if self.line != b"\n" && self.checker.is_key(&self.line)? {
+            // The decoder replaces what is invalid, and only a backup has a checksum to show that.
+            if self.is_utf16
+                && self.checker.header.is_none()
+                && String::from_utf8_lossy(&self.line).contains(char::REPLACEMENT_CHARACTER)
+            {
+                bail!("line {} may have invalid UTF-16; save the file as UTF-8", self.number);
+            }
+
+            if !self.line.trim_ascii().is_empty() && self.checker.is_key(&self.line)? {
                 let (key, page, value) = self.parse()?;
 
                 // The pages of a collection must come in order, without gaps.

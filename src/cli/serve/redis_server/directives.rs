@@ -77,21 +77,27 @@ fn read_file(file: impl Read) -> anyhow::Result<Vec<Directive>> {
     file.read_to_end(&mut text).context("can't read the configuration file")?;
     ensure!(file.limit() > 0, "the configuration file exceeds {} MiB", FILE_BYTES_MAX >> 20);
 
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+    // As in Redis, a comment may have any bytes.
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(&text);
     let mut directives = Vec::new();
-    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+    for (number, line) in (1..).zip(text.split('\n')) {
         let line = line.trim_ascii();
         // Otherwise a comment at the beginning of such a file would hide all directives.
         ensure!(
-            !line.contains(&b'\r'),
+            !line.contains('\r'),
             "line {number} of the configuration has a carriage return; end lines with LF or CRLF"
         );
-        if line.is_empty() || line.starts_with(b"#") {
+        if line.is_empty() || line.starts_with('#') {
             continue;
         }
 
-        // The error doesn't show the line, which may have a password.
-        let directive = parse(line).with_context(|| {
+        // The errors don't show the line, which may have a password.
+        ensure!(
+            !has_errors || !line.contains(char::REPLACEMENT_CHARACTER),
+            "line {number} of the configuration has invalid {}; save it as UTF-8",
+            encoding.name()
+        );
+        let directive = parse(line.as_bytes()).with_context(|| {
             format!("line {number} of the configuration has unbalanced quotes or invalid UTF-8")
         })?;
         directives.push(Directive { line: Some(number), ..directive });
