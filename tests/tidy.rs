@@ -21,6 +21,7 @@ const LAYERS: &[&str] = &[
     "metrics",
     "planted",
     "invariants",
+    "text",
     "tls",
     "metadata",
     "users",

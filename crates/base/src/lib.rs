@@ -1,7 +1,6 @@
 //! What every part of a SageDB server may use: its limits, logs, threads and TLS, and the hooks for
 //! tests. `docs/architecture.md` lists the layers.
 
-pub mod foreign_tls;
 pub mod invariants;
 pub mod knobs;
 pub mod limits;

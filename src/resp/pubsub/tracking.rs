@@ -33,7 +33,7 @@ const TABLE_MEMORY_DIVISOR: u64 = 16;
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
 /// The memory charged for a pending invalidation besides its name, in bytes.
 const PENDING_OVERHEAD_BYTES: usize = 96;
-/// The same for a key in the table: its slot in a half-full node, and the first node of its readers.
+/// The same for a key in the table: its slot in a half-full node, and a node for its readers.
 const KEY_OVERHEAD_BYTES: usize = 240;
 const READER_BYTES: usize = 16;
 

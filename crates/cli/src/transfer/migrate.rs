@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use clap::Args;
 use futures::FutureExt;
-use sagedb_base::foreign_tls;
+use sagedb_base::tls;
 use sagedb_migrate::{
     DataComparison, Endpoint, ForeignKeys, IndexMode, Migrated, Migration, Scope, SkippedKey,
     Status,
@@ -92,7 +92,7 @@ impl MigrateArgs {
     fn source(&self) -> anyhow::Result<Endpoint> {
         let identity = self.source_tls_cert.as_deref().zip(self.source_tls_key.as_deref());
         let tls =
-            |host: &str| Ok(foreign_tls::client(host, self.source_tls_ca.as_deref(), identity)?);
+            |host: &str| Ok(tls::foreign::client(host, self.source_tls_ca.as_deref(), identity)?);
         let mut source = Endpoint::parse(&self.source, tls).context("the Redis URL")?;
         let has_files = identity.is_some() || self.source_tls_ca.is_some();
         ensure!(source.tls.is_some() || !has_files, "for TLS, the URL must begin with rediss://");

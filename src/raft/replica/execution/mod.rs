@@ -20,6 +20,7 @@
 //! ```
 
 mod parked;
+mod waiter;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -30,7 +31,7 @@ use std::time::{Duration, Instant};
 use std::{iter, mem};
 
 use futures::future::OptionFuture;
-use keyspace::redis::error::{Abort, Ticket, Wait};
+use keyspace::redis::error::{Ticket, Wait};
 use openraft::alias::WatchSenderOf;
 use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
@@ -41,14 +42,13 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
 use sagedb_base::runtime::batch_window::{BatchWindow, Policy};
 use sagedb_base::runtime::cpu_pressure;
-use sagedb_protocol::command::{Action, Batch, Outcome};
+use sagedb_protocol::command::{Action, Batch};
 use sagedb_protocol::cross_shard::{Decision, Holder, StepReply, TxnId};
 use sagedb_protocol::versions::OLDEST;
 use sagedb_rpc::Gatherer;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::host;
-use sagedb_types::ids::Index;
 use sagedb_types::key::Key;
 use sagedb_types::timeouts::{progress, slow_disks};
 use tokio::sync::{mpsc, oneshot};
@@ -57,10 +57,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until, timeout};
 
 use crate::executor::throttle::Backlog;
 use crate::executor::{Executed, Executor, Inputs, Job, Woken};
-use crate::raft::adapter::type_config::{CommitTimes, ResultCallback, TypeConfig};
+use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
 use crate::raft::replica::execution::parked::{ParkedJobs, PendingJob};
+use crate::raft::replica::execution::waiter::{AnswerSender, BatchWaiter, JobResult};
 use crate::raft::replica::proposals::{
     JobAnswer, JobQueues, QueuedJob, inline_limit, thread_limit,
 };
@@ -85,34 +86,6 @@ const FIRST_ENTRY_POLL: Duration = Duration::from_millis(1);
 /// The task is idle after this many checks without work. One can fall between any two requests.
 const IDLE_TICKS: u32 = 2;
 
-/// A job that waits for its batch.
-struct BatchWaiter {
-    index: Index,
-    result: JobResult,
-    /// See [`Job::clients`].
-    clients: usize,
-    /// See [`Executed::Spanning`].
-    is_spanning: bool,
-    sender: AnswerSender,
-}
-
-/// A result that counts only if a batch is applied.
-enum JobResult {
-    Outcome(Outcome),
-    /// A step has failed because of what it has read.
-    StepAborted(Abort),
-}
-
-impl JobResult {
-    fn into_answer(self, index: Index, times: Option<CommitTimes>) -> JobAnswer {
-        match self {
-            Self::Outcome(outcome) => JobAnswer::Applied(index, outcome, times),
-            Self::StepAborted(abort) => JobAnswer::Provisional(StepReply::Aborted(abort)),
-        }
-    }
-}
-
-type AnswerSender = oneshot::Sender<Result<JobAnswer, Error>>;
 type BatchResult = ClientWriteResult<TypeConfig>;
 
 /// Raft has stopped, and so the task ends.

@@ -234,8 +234,8 @@ mod tests {
 
     use super::*;
 
-    /// Queues a waiter for each word, and returns the transactions that begin. A letter is a key, and
-    /// a digit a group. A word without digits accepts no disjoint waiters.
+    /// Queues a waiter for each word, and returns the transactions that begin. A letter is a key,
+    /// and a digit a group. A word without digits accepts no disjoint waiters.
     fn ready(words: &str, busy: &str, is_gathering: bool) -> Vec<Merged> {
         let keys = |word: &str| -> BTreeSet<Key> {
             word.matches(char::is_alphabetic).map(|key| Key::new(key).expect("a key")).collect()

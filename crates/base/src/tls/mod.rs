@@ -11,6 +11,8 @@
 //! closing connections. It uses new files only if all of them fit together. It warns before any
 //! certificate of its chain expires.
 
+pub mod foreign;
+
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
