@@ -11,14 +11,15 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{env, fmt, fs, io};
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig,
+    BackoffConfig, Certificate, ClientConfigKey, ClientOptions, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutMode, RetryConfig,
 };
 use parking_lot::Mutex;
 use sagedb_base::tls;
@@ -28,6 +29,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 use crate::archive::envelope::{self, ArchiveKey, OBJECT_BYTES_MAX};
+use crate::archive::errors::{SECRET_VARIABLES, redacted};
 use crate::archive::names::{ArchiveObject, ObjectName};
 use crate::archive::spool::Spool;
 use crate::offline::history::BadObject;
@@ -40,10 +42,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 const LIST_RETRIES: usize = 8;
 const SET_GROUP_ID: u32 = 0o2000;
-/// A shorter value is a placeholder, and would be found within words.
-const SECRET_BYTES_MIN: usize = 4;
-const SECRET_VARIABLES: [&str; 3] =
-    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 
 /// The archives of any number of clusters. Clones share their connections.
 #[derive(Clone)]
@@ -165,7 +163,15 @@ fn open_s3(path: &str, silence: Option<Duration>) -> anyhow::Result<impl ObjectS
     let backoff = BackoffConfig { max_backoff: BACKOFF_MAX, ..BackoffConfig::default() };
     let retry = RetryConfig { backoff, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     // HTTP is used only if the endpoint says so.
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true);
+    let mut builder = AmazonS3Builder::from_env()
+        .with_client_options(client_options()?)
+        .with_bucket_name(bucket)
+        .with_allow_http(true);
+
+    // Every store deletes single objects, and retention deletes few at a time.
+    if env::var_os("AWS_DISABLE_BULK_DELETE").is_none() {
+        builder = builder.with_disable_bulk_delete(true);
+    }
 
     // By default, the library ends each request after 30 s, whatever its progress.
     let total = env::var_os("AWS_TIMEOUT").is_none().then(|| slowest(OBJECT_BYTES_MAX));
@@ -177,6 +183,25 @@ fn open_s3(path: &str, silence: Option<Duration>) -> anyhow::Result<impl ObjectS
         }
     }
     Ok(PrefixStore::new(builder.with_retry(retry).build().map_err(redacted)?, Path::parse(prefix)?))
+}
+
+/// The options that the library takes from the variables, and the CAs of `AWS_CA_BUNDLE`, which it
+/// doesn't know.
+fn client_options() -> anyhow::Result<ClientOptions> {
+    let mut options = ClientOptions::new();
+    for (name, value) in env::vars_os() {
+        let name = name.to_str().and_then(|name| name.strip_prefix("AWS_")).unwrap_or_default();
+        if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), value.to_str()) {
+            options = options.with_config(key, value);
+        }
+    }
+
+    if let Some(bundle) = env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) {
+        for authority in tls::certificates(bundle.as_ref()).context("AWS_CA_BUNDLE")? {
+            options = options.with_root_certificate(Certificate::from_der(&authority)?);
+        }
+    }
+    Ok(options)
 }
 
 impl fmt::Debug for Bucket {
@@ -417,27 +442,4 @@ async fn retrying<T, F: Future<Output = object_store::Result<T>>>(
         }
     }
     list().await.map_err(redacted)
-}
-
-fn redacted(error: object_store::Error) -> anyhow::Error {
-    let error = anyhow::Error::new(error);
-    let mut text = error.to_string();
-    let cause = error.root_cause().to_string();
-    if !text.contains(&cause) {
-        text = format!("{text}: {cause}");
-    }
-
-    let secrets = SECRET_VARIABLES.iter().filter_map(|name| env::var(name).ok());
-    let secrets = secrets.filter(|secret| secret.len() >= SECRET_BYTES_MIN);
-    anyhow!(secrets.fold(redact(&text), |text, secret| text.replace(&secret, "…")))
-}
-
-/// Keeps only the code of an XML response, which can echo the signed request, and removes the
-/// queries and users of URLs.
-pub(super) fn redact(text: &str) -> String {
-    let (message, response) = text.split_once('<').unwrap_or((text, ""));
-    let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split('<').next());
-    let words =
-        message.split_whitespace().filter_map(|word| word.split('?').next()?.rsplit('@').next());
-    words.chain(code).collect::<Vec<_>>().join(" ")
 }

@@ -126,8 +126,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Leaves out what lost groups have uploaded after they were fenced. If two sides of a
-    /// partition have fenced each other, the first one counts.
+    /// Reads the fences. If two sides of a partition have fenced each other, the first one counts.
     async fn read_fences(&mut self) -> anyhow::Result<()> {
         for object in &self.objects {
             let ObjectName::Fence { time } = object.name else { continue };
@@ -146,7 +145,20 @@ impl Catalog {
                 }
             }
         }
+        self.apply_fences();
+        Ok(())
+    }
 
+    /// Adds the fences that the running cluster has. Their upload may lag.
+    pub(crate) fn add_fences(&mut self, fences: &[(GroupId, TimestampMs)]) {
+        for (group, time) in fences {
+            self.fenced.entry(*group).or_insert(*time);
+        }
+        self.apply_fences();
+    }
+
+    /// Leaves out what lost groups have uploaded after they were fenced.
+    fn apply_fences(&mut self) {
         let fenced = &self.fenced;
         self.rings.retain(|time, ring| {
             ring.groups.iter().all(|group| fenced.get(&group.id).is_none_or(|since| time < since))
@@ -159,7 +171,6 @@ impl Catalog {
             ObjectName::Ring { .. } | ObjectName::Fence { .. } | ObjectName::Part { .. } => true,
         });
         self.find_chains();
-        Ok(())
     }
 
     fn find_chains(&mut self) {
@@ -171,7 +182,7 @@ impl Catalog {
     }
 
     /// A time of a group, or the last one before the group was fenced, if that is earlier.
-    fn before_fence(&self, group: GroupId, time: TimestampMs) -> TimestampMs {
+    pub(super) fn before_fence(&self, group: GroupId, time: TimestampMs) -> TimestampMs {
         self.fenced.get(&group).map_or(time, |since| time.min(since.saturating_sub(1)))
     }
 
@@ -228,7 +239,7 @@ impl Catalog {
         groups
     }
 
-    pub(super) fn name_of(&self, group: GroupId) -> String {
+    pub(crate) fn name_of(&self, group: GroupId) -> String {
         let listed = self.rings.values().find_map(|ring| ring.group(group));
         listed.map_or_else(|| group.to_string(), |listed| listed.name.clone())
     }

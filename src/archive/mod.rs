@@ -15,6 +15,7 @@ pub(crate) mod catalog;
 pub(crate) mod dates;
 pub(crate) mod deletions;
 pub(crate) mod envelope;
+mod errors;
 pub(crate) mod names;
 pub(crate) mod progress;
 pub(crate) mod read_back;

@@ -8,9 +8,12 @@ use std::iter;
 use anyhow::{anyhow, ensure};
 use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
+use keyspace::effect::Effect;
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
+use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::TxnId;
+use sagedb_protocol::log::Entry;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::GroupId;
@@ -62,13 +65,10 @@ pub(crate) fn restore(
         }
 
         let error = match recover(&histories, RecoveryOptions { until: Some(time), ..options }) {
-            Ok(recovered) => {
-                for history in histories.values().filter(|history| history.chain.until < time) {
-                    tracing::warn!(
-                        "{} is restored only up to {}; its later writes are missing",
-                        history.name(),
-                        show_time(history.chain.until)
-                    );
+            Ok(mut recovered) => {
+                for group in &mut recovered.groups {
+                    let until = histories[&group.id].chain.until;
+                    group.archived_until = (until < time).then_some(until);
                 }
                 return Ok((recovered, time));
             }
@@ -106,14 +106,15 @@ pub(crate) fn newest_point(catalog: &Catalog) -> anyhow::Result<TimestampMs> {
     Ok(time)
 }
 
-/// What the logs show about the outcomes of transactions that were open at `time`.
+/// What the logs show about the outcomes of transactions that were open at one of the `times`.
 pub(crate) fn outcomes_after(
     catalog: &Catalog,
-    time: TimestampMs,
+    times: &BTreeSet<TimestampMs>,
     wanted: &BTreeSet<TxnId>,
 ) -> anyhow::Result<Outcomes> {
-    let times = time.saturating_sub(TXN_MS_MAX)..=time.saturating_add(TXN_MS_MAX);
-    let is_needed = |name: &SegmentName| times.contains(&name.until) && name.first < name.next;
+    let is_needed = |name: &SegmentName| {
+        name.first < name.next && times.iter().any(|time| time.abs_diff(name.until) <= TXN_MS_MAX)
+    };
     let names: Vec<_> = catalog.segments().filter(is_needed).collect();
 
     let mut outcomes = Outcomes::default();
@@ -131,6 +132,48 @@ pub(crate) fn outcomes_after(
         }
     }
     Ok(outcomes)
+}
+
+/// The time of the last archived write of a group, if that is later than `after`. It also finds a
+/// write behind a missing segment, and counts a corrupt segment as one.
+pub(crate) fn last_write(
+    catalog: &Catalog,
+    group: GroupId,
+    after: TimestampMs,
+) -> anyhow::Result<Option<TimestampMs>> {
+    let is_later = |name: &SegmentName| {
+        name.timeline.group == group && name.until > after && name.first < name.next
+    };
+    let mut names: Vec<_> = catalog.segments().filter(is_later).collect();
+    names.reverse();
+
+    let counts = |time: &TimestampMs| *time > after && catalog.before_fence(group, *time) == *time;
+    let contents = download(catalog, names.iter().copied().map(ObjectName::Log), DOWNLOADS);
+    for (name, content) in names.iter().zip(contents) {
+        let path = catalog.archive.path(ObjectName::Log(*name));
+        let last = match content.and_then(|content| segment::decode(path, *name, &content)) {
+            Ok(chunk) => {
+                let writes = chunk.entries.iter().filter(|entry| changes_keys(entry));
+                writes.filter_map(Entry::time).rfind(counts)
+            }
+            Err(error) if error.is::<BadObject>() => Some(name.until).filter(counts),
+            Err(error) => return Err(error),
+        };
+        if last.is_some() {
+            return Ok(last);
+        }
+    }
+    Ok(None)
+}
+
+/// Whether an entry has a client's write, and not only messages or housekeeping.
+fn changes_keys(entry: &Entry) -> bool {
+    let is_signal = |effect: &Effect| effect.op.is_signal();
+    entry.commands().iter().any(|command| match &command.action {
+        Action::Commit(commit) => !commit.effects.iter().all(is_signal),
+        Action::Prepare(_, prepared) => !prepared.effects.iter().all(is_signal),
+        _ => false,
+    })
 }
 
 fn unrestorable(catalog: &Catalog, time: TimestampMs, mut reasons: Vec<String>) -> anyhow::Error {

@@ -5,10 +5,10 @@ use proptest::prelude::*;
 use proptest::sample::Index as Sample;
 use sagedb_types::ids::GroupId;
 
-use super::bucket::redact;
 use super::catalog::chains;
 use super::deletions::Deletions;
 use super::envelope::{ArchiveKey, open, seal};
+use super::errors::redact;
 use super::names::{ArchiveObject, ObjectName, SegmentName, SnapshotName, Timeline};
 use super::retention::{self, obsolete};
 use super::segment;
@@ -120,4 +120,8 @@ proptest! {
 fn errors_keep_no_credentials() {
     let error = "POST https://me:secret@sts/?Token=secret failed: <?xml?><Error><Code>Denied</Code><Key>secret</Key>";
     assert_eq!(redact(error), "POST sts/ failed: Denied");
+
+    let error = "PUT: <Error><Code>Bad</Code><Message>Ask\n ann@example.org\x1b about \
+                 Credential=secret</Message><Token-0>secret</Token-0>";
+    assert_eq!(redact(error), "PUT: Bad Ask ann@example.org about");
 }

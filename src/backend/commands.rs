@@ -11,6 +11,7 @@ use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_users::Login;
 
 use crate::backend::ResultFuture;
+use crate::backend::responses::ResponseMemory;
 
 /// Executes the commands of HTTP requests.
 pub trait Commands: Send + Sync {
@@ -43,6 +44,8 @@ pub struct CommandRequest {
     pub login: Option<Login>,
     /// The connection on which the request has arrived.
     pub socket: Arc<ClientSocket>,
+    /// The memory of the response. Further commands wait while it may not grow.
+    pub response: Arc<ResponseMemory>,
 }
 
 /// The connection of an HTTP client. Each of its requests has this in its extensions.

@@ -14,6 +14,8 @@ use crate::backend::counters::RouterCounters;
 use crate::backend::limiter::ConcurrencyLimit;
 use crate::backend::output::OutputBuffers;
 use crate::backend::pool::Pool;
+use crate::backend::responses::ResponseBudget;
+use crate::backend::save_rules::SaveRules;
 use crate::backend::search::Search;
 use crate::backend::slow_log::SlowLog;
 use crate::metrics::Measured;
@@ -46,6 +48,10 @@ pub struct Options {
     pub watches: Pool,
     /// Limits concurrent scans, counts and deletions of spans.
     pub scans: Arc<ConcurrencyLimit>,
+    /// A permit for each byte of the requests that are being received or executed.
+    pub received: Pool,
+    /// The responses to HTTP requests whose commands are still executing.
+    pub responses: Arc<ResponseBudget>,
     /// The replies that clients have not read yet.
     pub unsent: OutputBuffers,
     /// The search indexes; `None` for the router of a replica.
@@ -60,6 +66,8 @@ pub struct Options {
     pub load_meters: Arc<BTreeMap<String, LoadMeter>>,
     /// The file that `SAVE` writes; `None` unless the process is a node.
     pub save_path: Option<PathBuf>,
+    /// When that file is renewed, once it exists; `None` except for `sage redis-server`.
+    pub save_rules: Option<SaveRules>,
     /// Reads the current figures of the process.
     pub statistics: Arc<dyn Fn() -> ProcessStatistics + Send + Sync>,
 }
@@ -85,6 +93,8 @@ pub struct ProcessStatistics {
     pub needed_disk_bytes: u64,
     /// The size of the logs, in bytes.
     pub log_bytes: u64,
+    /// The changes of keys that the replicas have applied since they were opened.
+    pub changes: u64,
 }
 
 /// How far a process is with its start.
@@ -113,6 +123,8 @@ impl Default for Options {
             parameters: BTreeMap::new(),
             watches: Pool::new("", usize::MAX),
             scans: Arc::new(ConcurrencyLimit::new("the queue of scans", SCANS_IN_FLIGHT_MAX)),
+            received: Pool::for_requests(None, VALUE_BYTES_DEFAULT),
+            responses: ResponseBudget::within(None),
             unsent: OutputBuffers::default(),
             search: None,
             commands: None,
@@ -120,6 +132,7 @@ impl Default for Options {
             load_stage: Arc::new(|| LoadStage::Done),
             load_meters: Arc::default(),
             save_path: None,
+            save_rules: None,
             statistics: Arc::new(ProcessStatistics::default),
         }
     }

@@ -8,7 +8,7 @@
 //!
 //! - Above the *soft limit*, clients that have read nothing for [`GRACE`] are disconnected. A read
 //!   with a large reply discards it, waits for a [`Reservation`], and executes again.
-//! - Above [`HARD_LIMIT_BYTES`], there is no grace period.
+//! - Above the *hard limit*, there is no grace period.
 //! - A lone reply may have any size.
 
 use std::cmp::Reverse;
@@ -23,7 +23,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+/// The highest hard limit, in bytes.
 const HARD_LIMIT_BYTES: usize = 512 * 1024 * 1024;
+/// A read that is admitted at the soft limit must not reach the hard limit with its reply.
+const MARGIN_BYTES_MIN: usize = 128 * 1024 * 1024;
 const GRACE: Duration = Duration::from_secs(2);
 /// The interval of the checks while the soft limit is exceeded.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -169,8 +172,9 @@ impl OutputBuffers {
         let mut unread = self.0.unread.lock();
         let id = unread.insert(reply);
 
-        unread.enforce(HARD_LIMIT_BYTES, Duration::ZERO);
-        if unread.bytes > unread.soft_limit_bytes && !unread.is_monitored {
+        let soft_limit = unread.soft_limit_bytes;
+        unread.enforce(soft_limit + soft_limit.max(MARGIN_BYTES_MIN), Duration::ZERO);
+        if unread.bytes > soft_limit && !unread.is_monitored {
             unread.is_monitored = true;
             runtime::spawn(self.clone().monitor());
         }

@@ -2,9 +2,10 @@
 //! memory. One user gets at most half of a pool, and so can't starve the others.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sagedb_base::limits::{TXN_BODY_BYTES_MAX, memory_share};
 use sagedb_types::error::Error;
 use sagedb_users::User;
 
@@ -12,10 +13,6 @@ use sagedb_users::User;
 pub(crate) const COUNTED_BYTES_MIN: usize = 64 * 1024;
 /// The most bytes of requests in one process. Further ones are refused.
 const RECEIVED_BYTES_MAX: usize = 512 * 1024 * 1024;
-
-/// A permit for each byte of requests in this process.
-pub(crate) static RECEIVED: LazyLock<Pool> =
-    LazyLock::new(|| Pool::new("the memory for requests", RECEIVED_BYTES_MAX));
 
 /// A limited number of permits. Clones share them.
 #[derive(Clone, Debug)]
@@ -46,7 +43,13 @@ impl Pool {
         Self { name, max, held: Arc::default() }
     }
 
-    /// Takes permits for a user. The first holder gets any number.
+    /// A permit for each byte of requests: half of the memory, but enough for the largest value.
+    pub fn for_requests(max_memory: Option<u64>, max_value_bytes: usize) -> Self {
+        let share = memory_share(max_memory, 2, RECEIVED_BYTES_MAX);
+        Self::new("the memory for requests", share.max(2 * (max_value_bytes + TXN_BODY_BYTES_MAX)))
+    }
+
+    /// Takes permits for a user.
     ///
     /// # Errors
     /// [`Error::Overloaded`] if too few are free, or if the user would hold more than half.
@@ -105,14 +108,15 @@ impl Permit {
     pub(crate) fn resize(&mut self, permits: usize) -> Result<(), Error> {
         let mut held = self.pool.held.lock();
 
-        // Shrinking always succeeds, and a sole holder may exceed the limit.
+        // Shrinking always succeeds, and a user's only request may exceed the user's half.
         let fits = |others: usize, max: usize| {
-            permits <= self.permits || others == 0 || others.saturating_add(permits) <= max
+            permits <= self.permits || others.saturating_add(permits) <= max
         };
         let others = held.all - self.permits;
         let by_user = self.user.as_ref().and_then(|user| held.by_user.get(user).copied());
         let others_by_user = by_user.unwrap_or(0).saturating_sub(self.permits);
-        if !fits(others, self.pool.max) || !fits(others_by_user, self.pool.max / 2) {
+        let fits_user = others_by_user == 0 || fits(others_by_user, self.pool.max / 2);
+        if !fits(others, self.pool.max) || !fits_user {
             return Err(Error::Overloaded { queue: self.pool.name.into() });
         }
 
@@ -140,9 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_are_limited_but_the_first_holder_gets_any_number() {
+    fn permits_are_limited() {
         let pool = Pool::new("the pool", 10);
-        let large = pool.take_for(None, 11).expect("no permits are held");
+        assert!(pool.take_for(None, 11).is_err());
+        let large = pool.take_for(None, 10).expect("no permits are held");
         assert!(pool.take_for(None, 1).is_err());
         drop(large);
         let small = [pool.take_for(None, 9), pool.take_for(None, 1)];

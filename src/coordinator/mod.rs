@@ -131,6 +131,8 @@ pub(crate) struct Coordinator {
     pub(crate) router: Router,
     settings: ClusterSettings,
     watchers: Arc<Hub>,
+    /// See [`CoordinatorOptions::max_memory`].
+    max_memory: Option<u64>,
     telemetry: Telemetry,
     _tasks: [AbortOnDropHandle<()>; 3],
 }
@@ -163,10 +165,11 @@ impl Coordinator {
         shutdown: CancellationToken,
     ) -> Self {
         let dispatcher = Arc::new(Dispatcher::new(connections));
-        let router = Router::new(&dispatcher, options.max_memory);
+        let max_memory = options.max_memory;
+        let router = Router::new(&dispatcher, max_memory);
         let joining = changing::join(Arc::clone(&dispatcher), options.joining.clone());
         let discovery = RingDiscovery::new(Arc::clone(&dispatcher), options);
-        let watchers = Hub::new(watch::Groups::new(&dispatcher), shutdown.clone());
+        let watchers = Hub::new(watch::Groups::new(&dispatcher), max_memory, shutdown.clone());
 
         let tasks = [
             runtime::spawn(discovery.run(shutdown)),
@@ -175,6 +178,7 @@ impl Coordinator {
         ];
 
         Self {
+            max_memory,
             router,
             settings: ClusterSettings::new(&dispatcher),
             dispatcher,

@@ -63,7 +63,8 @@ impl ForwardingReplica {
         let here = Contact::from(replica.group.me.clone());
         let group = GroupClient { replica, here, dialer, callers, retries: Counter::default() };
         let group = Arc::new(group);
-        let watchers = Hub::new(Replicated(Arc::clone(&group)), stopping);
+        let watchers =
+            Hub::new(Replicated(Arc::clone(&group)), group.replica.options.max_memory, stopping);
         Self { group, watchers }
     }
 }
@@ -75,6 +76,12 @@ impl GroupClient {
         let pending = PendingCall::new(call);
         self.ask_any(&pending, deadline).await?;
         Ok(pending.into_reply())
+    }
+
+    /// As [`GroupClient::ask`], for a client's read or write of keys.
+    async fn ask_for_keys<C: Call>(&self, call: &C, deadline: Deadline) -> Result<C::Reply, Error> {
+        self.replica.check_joined()?;
+        self.ask(call, deadline.earlier_by(ROUTE_MARGIN)).await
     }
 
     async fn ask_any(&self, call: &dyn AnyCall, deadline: Deadline) -> Result<(), Error> {
@@ -158,7 +165,7 @@ impl Measured for ForwardingReplica {
 
 impl Kv for ForwardingReplica {
     fn get<'a>(&'a self, get: &'a Get, deadline: Deadline) -> ResultFuture<'a, Read> {
-        Box::pin(self.group.ask(get, deadline.earlier_by(ROUTE_MARGIN)))
+        Box::pin(self.group.ask_for_keys(get, deadline))
     }
 
     fn write<'a>(
@@ -166,13 +173,11 @@ impl Kv for ForwardingReplica {
         request: &'a WriteRequest,
         deadline: Deadline,
     ) -> ResultFuture<'a, Written> {
-        Box::pin(self.group.ask(request, deadline.earlier_by(ROUTE_MARGIN)))
+        Box::pin(self.group.ask_for_keys(request, deadline))
     }
 
     fn scan(&self, scan: Scan, deadline: Deadline) -> ResultFuture<'_, Scanned> {
-        Box::pin(async move {
-            self.group.ask(&scan, deadline.earlier_by(ROUTE_MARGIN)).await.map(Scanned::from)
-        })
+        Box::pin(async move { self.group.ask_for_keys(&scan, deadline).await.map(Scanned::from) })
     }
 
     fn batch(
@@ -194,6 +199,7 @@ impl Kv for ForwardingReplica {
 
     fn watch(&self, watch: Watch, deadline: Deadline) -> ResultFuture<'_, Watcher> {
         Box::pin(async move {
+            self.group.replica.check_joined()?;
             let groups = vec![self.group.replica.watched(&watch.filters)?];
             let followed = Followed { scope: Scope::Group, groups };
             let watching =
@@ -209,6 +215,8 @@ impl Kv for ForwardingReplica {
     fn back_up(&self, span: Span, deadline: Deadline) -> ResultFuture<'_, Vec<GroupBackup>> {
         Box::pin(async move {
             let group = &self.group;
+            group.replica.check_joined()?;
+
             // The request uses a connection even if this replica is the leader.
             let dial = async |member: Contact, deadline| {
                 let url = member.url.to_string();

@@ -95,6 +95,8 @@ pub(crate) struct RecoveredGroup {
     pub(crate) clock: TimestampMs,
     /// That time minus its leader's wall clock; 0 without an entry after the snapshot.
     pub(crate) offset_ms: i64,
+    /// Where its archive ends, if that is before the time of the recovery.
+    pub(crate) archived_until: Option<TimestampMs>,
     pub(crate) left_out: Option<LeftOut>,
     /// Whether it has parts of transactions or moves that other groups lack.
     pub(crate) is_torn: bool,
@@ -202,6 +204,7 @@ pub(crate) fn recover<H: GroupHistory>(
             name: history.name(),
             clock: state.clock,
             offset_ms: cuts[group].offset_ms,
+            archived_until: None,
             left_out: cuts[group].left_out,
             is_torn: cuts[group].is_torn(&cuts),
             lost: state.lost.clone(),

@@ -74,16 +74,24 @@ impl Resolution {
         self.incomplete_moves(group).fold(owned, |all, handed| union(&all, &handed.ranges.0))
     }
 
-    /// Checks that each key has exactly one owner.
-    pub(super) fn check_ownership(&self) -> anyhow::Result<()> {
+    /// The ranges that several groups own.
+    pub(crate) fn contested(&self) -> Vec<HashRange> {
         let mut covered = Vec::new();
+        let mut contested = Vec::new();
         for group in self.claims.keys() {
             let ranges = self.ranges_of(*group);
-            ensure!(intersection(&covered, &ranges).is_empty(), "two shards own the same keys");
+            contested = union(&contested, &intersection(&covered, &ranges));
             covered = union(&covered, &ranges);
         }
+        contested
+    }
+
+    /// Checks that each key has exactly one owner.
+    pub(super) fn check_ownership(&self) -> anyhow::Result<()> {
+        ensure!(self.contested().is_empty(), "two shards own the same keys");
 
         // A range that ends where it begins is the whole ring.
+        let covered = self.covered();
         let is_whole = matches!(covered[..], [only] if only.after == only.upto);
         ensure!(is_whole || self.claims.is_empty(), "some keys belong to none of these shards");
         Ok(())

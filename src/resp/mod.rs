@@ -147,7 +147,10 @@ impl RespServer {
             libraries: Libraries::default(),
             isolation: Isolation::default(),
             advertising: Advertiser::new(advertising),
-            saves: options.save_path.clone().map(Saves::new),
+            saves: options
+                .save_path
+                .clone()
+                .map(|path| Saves::new(path, options.save_rules.clone())),
             last_served: AtomicU64::default(),
         });
 
@@ -172,8 +175,8 @@ impl RespServer {
             run_id: sagedb_scripts::sha1(&host::random().to_le_bytes()),
         };
 
-        let others =
-            node.advertising.options.url.clone().map(|url| OtherNodes::new(url, dialer.clone()));
+        let url = node.advertising.options.url.clone();
+        let others = url.map(|url| OtherNodes::new(url, dialer.clone(), options.max_memory));
         let summary = others.as_ref().map(|others| others.summary.clone());
         let mut main =
             Self { others, ..port(None, Broker::for_main_port(summary, options.max_memory)) };
@@ -182,7 +185,7 @@ impl RespServer {
             main.cluster_ports.insert(Arc::clone(replica), Arc::new(server));
         }
         if let Some(number) = node.advertising.options.sentinel_port {
-            let server = port(Some(number), Broker::for_sentinel_port());
+            let server = port(Some(number), Broker::for_sentinel_port(options.max_memory));
             main.sentinel_port = Some(Arc::new(server));
         }
         main.ports().for_each(Self::apply_parameters);
@@ -213,7 +216,7 @@ impl RespServer {
         let ports: Vec<_> = self.ports().chain(sentinel).map(Self::maintain_port).collect();
         let events = self.follow_event_classes();
         let others = self.maintain_others();
-        let saves = self.clean_save_files();
+        let saves = self.maintain_saves();
         let ports = join_all(ports);
         tokio::join!(biased; isolation, announcing, deliveries, events, others, saves, ports);
     }

@@ -112,11 +112,11 @@ impl Gathered {
 }
 
 impl OtherNodes {
-    pub(super) fn new(url: String, dialer: Dialer) -> Self {
+    pub(super) fn new(url: String, dialer: Dialer, max_memory: Option<u64>) -> Self {
         Self {
             url,
             summary: SharedSummary::new(Summary::new(host::random())),
-            copies: Arc::default(),
+            copies: Arc::new(SummaryCopies::within(max_memory)),
             dialer,
             known: Mutex::default(),
             listings: Semaphore::new(LISTINGS_MAX),

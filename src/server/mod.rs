@@ -102,6 +102,10 @@ pub(crate) struct ServerOptions {
     pub(crate) parameters: BTreeMap<String, i64>,
     /// See [`backend::Options::save_path`].
     pub(crate) save_path: Option<PathBuf>,
+    /// See [`backend::Options::save_rules`].
+    pub(crate) save_rules: Option<backend::SaveRules>,
+    /// Whether those rules include a save when the process is told to stop.
+    pub(crate) saves_at_stop: bool,
     pub(crate) advertising: AdvertisingOptions,
     /// Each is served at the path of its URL.
     pub(crate) replicas: Vec<ReplicaOptions>,
@@ -125,6 +129,8 @@ impl Default for ServerOptions {
             idle_timeout: None,
             parameters: BTreeMap::new(),
             save_path: None,
+            save_rules: None,
+            saves_at_stop: false,
             advertising: AdvertisingOptions::default(),
             replicas: Vec::new(),
             coordinator: None,
@@ -239,18 +245,10 @@ impl RunningServer {
         let port = Arc::new(Port {
             dialer: listener.dialer(options.proxy.as_deref(), secret),
             api: backend::Options {
-                watches: WATCHES.clone(),
-                max_value_bytes: options.max_value_bytes,
-                max_memory: options.replicas.first().and_then(|replica| replica.max_memory),
                 stopping: stopping.child_token(),
-                server: Arc::new(traffic.clone()),
-                unsent: traffic.unsent.clone(),
                 users: Arc::clone(&users),
-                is_protected: Arc::clone(&traffic.protected_mode.is_on),
-                parameters: options.parameters,
-                save_path: options.save_path,
                 load_meters: Arc::new(meters.collect()),
-                ..backend::Options::default()
+                ..api_options(&options, &traffic)
             },
             traffic: traffic.clone(),
             site: site.clone(),
@@ -455,6 +453,25 @@ fn traffic_of(
     }
 }
 
+/// The limits and settings that all routers of a server share.
+fn api_options(options: &ServerOptions, traffic: &Traffic) -> backend::Options {
+    let max_memory = options.replicas.first().and_then(|replica| replica.max_memory);
+    backend::Options {
+        watches: WATCHES.clone(),
+        max_value_bytes: options.max_value_bytes,
+        max_memory,
+        received: backend::Pool::for_requests(max_memory, options.max_value_bytes),
+        responses: backend::ResponseBudget::within(max_memory),
+        unsent: traffic.unsent.clone(),
+        server: Arc::new(traffic.clone()),
+        is_protected: Arc::clone(&traffic.protected_mode.is_on),
+        parameters: options.parameters.clone(),
+        save_path: options.save_path.clone(),
+        save_rules: options.save_rules.clone(),
+        ..backend::Options::default()
+    }
+}
+
 /// Binds the cluster ports and the Sentinel port.
 fn bind_other_ports(
     options: &ServerOptions,
@@ -508,6 +525,7 @@ pub(crate) async fn run(
     let hand_over = ready.is_none();
     let mut stop = pin!(stop_requested(hand_over)?);
 
+    let saves_at_stop = servers.iter().any(|server| server.saves_at_stop);
     let replicas = servers.iter().flat_map(|server| &server.replicas);
     let own_urls = replicas.map(|replica| replica.url.clone()).collect();
     let started = servers.into_iter().map(|options| RunningServer::start(options, &own_urls));
@@ -534,6 +552,11 @@ pub(crate) async fn run(
     // If files were deleted, memory may have the last copy. Until that is saved, backups must work.
     let replicas = servers.iter().flat_map(|server| &server.replicas);
     join_all(replicas.map(Hosted::until_durable)).await;
+
+    if saves_at_stop && failure.is_none() {
+        let ports = servers.iter().filter_map(|server| server.redis.as_deref());
+        join_all(ports.map(RespServer::save_before_stop)).await;
+    }
 
     // No server stops before all have delivered their results, which needs a quorum.
     let retired = join_all(servers.iter_mut().map(|server| server.retire(hand_over))).await;

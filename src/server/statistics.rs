@@ -31,6 +31,7 @@ pub(super) fn collect(
         statistics.is_taking_snapshot |= is_requested || storage.snapshots.temp_bytes() > 0;
         statistics.snapshot_bytes += storage.snapshot_bytes();
         statistics.log_bytes += storage.wal.bytes();
+        statistics.changes += replica.changes.changed().get();
         reserve = reserve.max(replica.options.min_free_disk);
     }
 

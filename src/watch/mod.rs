@@ -54,6 +54,7 @@ use parking_lot::Mutex;
 use sagedb_base::knobs;
 use sagedb_base::limits::{
     WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
+    memory_share,
 };
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::selection::Selection;
@@ -133,6 +134,8 @@ pub(crate) struct Hub {
     feeds: Mutex<SmallMap<GroupId, Arc<GroupFeed>>>,
     /// A permit for each byte that watchers buffer while they catch up.
     catch_up_bytes: Arc<Semaphore>,
+    /// The number of these permits.
+    catch_up_bytes_max: usize,
     stopping: CancellationToken,
 }
 
@@ -153,11 +156,17 @@ impl fmt::Debug for Hub {
 
 impl Hub {
     /// A hub without watchers. They end with `stopping`.
-    pub(crate) fn new(source: impl ChangeSource, stopping: CancellationToken) -> Arc<Self> {
+    pub(crate) fn new(
+        source: impl ChangeSource,
+        max_memory: Option<u64>,
+        stopping: CancellationToken,
+    ) -> Arc<Self> {
+        let catch_up_bytes_max = memory_share(max_memory, 8, WATCH_CATCH_UP_BYTES_MAX);
         Arc::new(Self {
             source: Box::new(source),
             feeds: Mutex::default(),
-            catch_up_bytes: Arc::new(Semaphore::new(WATCH_CATCH_UP_BYTES_MAX)),
+            catch_up_bytes: Arc::new(Semaphore::new(catch_up_bytes_max)),
+            catch_up_bytes_max,
             stopping,
         })
     }

@@ -23,9 +23,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sagedb_base::limits::{
-    WATCH_CATCH_UP_BYTES_MAX, WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX,
-};
+use sagedb_base::limits::{WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
 use sagedb_base::runtime;
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{
@@ -532,7 +530,7 @@ impl Hub {
         let batch = self.read_for(feed.group, &watch, from, deadline).await?;
 
         let bytes: usize = batch.events.iter().map(|(_, event)| event.bytes()).sum();
-        let bytes = u32::try_from(bytes.min(WATCH_CATCH_UP_BYTES_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(bytes.min(self.catch_up_bytes_max)).unwrap_or(u32::MAX);
         Ok((batch, Arc::clone(&self.catch_up_bytes).acquire_many_owned(bytes).await.ok()))
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod outages;
 pub(crate) mod overload;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
+mod small_nodes;
 pub(crate) mod tools;
 
 use std::sync::Arc;

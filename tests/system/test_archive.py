@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import random
+import ssl
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -174,6 +175,35 @@ def test_a_large_value_crosses_a_thin_link_once(cluster, proxy, options):
     assert is_restored
     assert proxy.counts["up"] <= 1.5 * len(value)
     assert proxy.counts["down"] <= 1.5 * len(value)
+
+
+@pytest.mark.quick
+def test_a_bucket_with_a_private_ca_and_object_lock_names_its_cure_and_then_works(cluster, bucket, processes):
+    key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-x509", "-subj"]
+    processes.run("openssl", "req", *key, "/CN=ca", "-keyout", "ca.key", "-out", "ca.pem")
+    signed = ["-CA", "ca.pem", "-CAkey", "ca.key", "-addext", "subjectAltName=IP:127.0.0.1"]
+    signed += ["-addext", "basicConstraints=CA:FALSE"]
+    processes.run("openssl", "req", *key, "/CN=s3", "-keyout", "s3.key", "-out", "s3.pem", *signed)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(processes.directory / "s3.pem", processes.directory / "s3.key")
+
+    with Proxy(bucket) as proxy:
+        proxy.has_object_lock = True
+        proxy.socket = context.wrap_socket(proxy.socket, server_side=True)
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        processes.env |= proxy.environment() | {"AWS_ENDPOINT": f"https://127.0.0.1:{proxy.server_port}"}
+        [node] = cluster.start("--archive", "s3://backups/strict", "--archive-retention", "2s", count=1)
+
+        for cure, value in [("AWS_CA_BUNDLE", "ca.pem"), ("AWS_CHECKSUM_ALGORITHM", "sha256")]:
+            until(f"`sage status` names {cure}", lambda cure=cure: cure in node.sage("status"), 90)
+            node.kill()
+            processes.env[cure] = value
+            node.start()
+            node.until_ready()
+
+        until_restorable(node)
+        until("retention deletes", lambda: node.redis("incr", "n") and proxy.counts["DELETE"] > 0, 90)
+        proxy.shutdown()
 
 
 def test_each_fault_gives_a_warning_and_an_alert(processes, proxy, subtests):

@@ -7,6 +7,16 @@ pub use sagedb_types::limits::*;
 
 use crate::knobs;
 
+/// No [`memory_share`] is smaller than this, in bytes.
+const SHARE_BYTES_MIN: usize = 32 * 1024 * 1024;
+
+/// The bound for a buffer that clients can fill: `--max-memory` divided by `divisor`, but at most
+/// `bytes_max`. With a fixed bound, they could leave a small node no memory for writes.
+pub fn memory_share(max_memory: Option<u64>, divisor: u64, bytes_max: usize) -> usize {
+    let share = max_memory.and_then(|max| usize::try_from(max / divisor).ok());
+    share.unwrap_or(usize::MAX).max(SHARE_BYTES_MIN).min(bytes_max)
+}
+
 // Keys, values and groups.
 
 /// The greatest version of a key. JSON numbers represent integers exactly up to here.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use keyspace::collections::Collection;
 use keyspace::rdb::{self, FileReader, FileWriter, RdbRecord};
@@ -15,6 +15,8 @@ use sagedb_types::item::Item;
 use sagedb_types::key::Key;
 use sagedb_types::kv::write::Restored;
 use sagedb_types::value::Value;
+
+use crate::foreign::{ADVICE, BLESS_WARNING, ForeignKeys};
 
 /// A key for a message.
 pub(super) fn show_key(database: u8, name: &[u8]) -> String {
@@ -52,6 +54,7 @@ const SAVED_AT: &str = "ctime";
 pub fn import(
     file: impl Read,
     default_ts: TimestampMs,
+    foreign_keys: ForeignKeys,
     mut each: impl FnMut(&Key, Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut reader = FileReader::new(file)?;
@@ -70,11 +73,14 @@ pub fn import(
                 let key = checked_key(database, &name, &value, VALUE_BYTES_MAX)?;
                 each(&key, item(value, ts, expires))?;
             }
-            RdbRecord::ForeignKey { database, name, kind, .. } => bail!(
-                "key {} has the type {kind}, which SageDB lacks; to leave such keys out, load the \
-                 file into Redis, and run `sage migrate --skip-unsupported-types`",
-                show_key(database, &name)
-            ),
+            RdbRecord::ForeignKey { database, name, kind, .. } => {
+                let key = show_key(database, &name);
+                ensure!(
+                    foreign_keys == ForeignKeys::Skip,
+                    "key {key} has the type {kind}, which SageDB lacks; {ADVICE}"
+                );
+                tracing::warn!("skipped {key} ({kind})");
+            }
             RdbRecord::Library(code) => libraries.push(code),
             RdbRecord::Property(name, seconds) if name == SAVED_AT => {
                 let seconds = str::from_utf8(&seconds).ok().and_then(|text| text.parse().ok());
@@ -89,6 +95,9 @@ pub fn import(
         }
     }
 
+    if reader.blessed_keys() > 0 {
+        tracing::warn!(keys = reader.blessed_keys(), "{BLESS_WARNING}");
+    }
     if !libraries.is_empty() {
         let payload = rdb::dump_libraries(libraries.iter().map(Bytes::as_ref));
         each(&names::functions(), item(Value::bytes(payload), ts, None))?;

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::cluster::moving;
 use super::connection::{Reader, RespClient, RespWriter, is_transient, strings};
-use super::foreign::{self, ForeignKeys};
+use super::foreign::{self, BLESS_WARNING, ForeignKeys};
 use super::indexes::{self, IndexMode};
 use super::probe::is_stopping;
 use super::progress::SourceCounters;
@@ -208,11 +208,18 @@ pub(super) async fn replay(
     let mut replay =
         Replay { importer, counters, at, open: Vec::new(), batch: Vec::new(), bytes: 0 };
     let mut is_in_multi = false;
+    let mut has_seen_bless = false;
     while let Some(StreamCommand { args, position, memory }) = received.recv().await {
         let name = args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
         match &name[..] {
             b"multi" | b"exec" => is_in_multi = name == b"multi",
             b"ping" | b"replconf" | b"publish" | b"spublish" => {}
+            b"bless" => {
+                counters.writes.fetch_add(1, Relaxed);
+                if !mem::replace(&mut has_seen_bless, true) {
+                    tracing::warn!("{BLESS_WARNING}");
+                }
+            }
             b"select" => {
                 let number = args.get(1).cloned().unwrap_or_default();
                 let database = names::database(&number).ok();
@@ -267,8 +274,18 @@ pub(super) async fn replay(
 
 impl Replay<'_, '_> {
     /// Adds a command on keys to the open transaction. `name` is in lower case.
-    fn add(&mut self, name: &[u8], args: Vec<Bytes>, mode: ForeignKeys) -> anyhow::Result<()> {
+    fn add(&mut self, name: &[u8], mut args: Vec<Bytes>, mode: ForeignKeys) -> anyhow::Result<()> {
+        let name = foreign::translate(name, &mut args);
         let database = self.at.database;
+
+        // Valkey's `MOVE` can replace a key.
+        if let (b"move", [_, key, target, _replace]) = (name, &args[..])
+            && let Ok(target) = names::database(target)
+        {
+            self.open.push((target, vec!["DEL".into(), key.clone()]));
+            args.pop();
+        }
+
         if mode == ForeignKeys::Skip {
             self.open.extend(foreign::rewrite(database, args));
             return Ok(());

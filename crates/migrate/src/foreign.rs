@@ -9,10 +9,12 @@ use bytes::Bytes;
 use keyspace::commands;
 use keyspace::rdb::{self, RdbError, RdbProblem};
 use keyspace::redis::names;
+use sagedb_base::limits::VALUE_BYTES_MAX;
 
 pub(super) const ADVICE: &str = "--skip-unsupported-types leaves such keys out, and lists them";
+pub(super) const BLESS_WARNING: &str = "SageDB has no BLESS, so an eviction policy spares no key";
 
-/// What a migration does with a key of a type that SageDB lacks.
+/// What a migration or restore does with a key of a type that SageDB lacks.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ForeignKeys {
     /// The key stops the migration, and is a difference in a comparison.
@@ -21,11 +23,44 @@ pub enum ForeignKeys {
     Skip,
 }
 
-/// Whether a command, named in lower case, belongs to a module, to arrays or to vector sets.
+/// Whether a command, named in lower case, belongs to a module or to another type that we lack.
 pub(super) fn is_foreign_command(name: &[u8]) -> bool {
+    const PREFIXES: [&[u8]; 7] = [b"ar", b"gcra", b"ph", b"saddex", b"spersist", b"spexpire", b"v"];
     let has_foreign_name =
-        name.contains(&b'.') || name.starts_with(b"ar") || name.starts_with(b"v");
+        name.contains(&b'.') || PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     has_foreign_name && commands::find(name).is_none()
+}
+
+/// Replaces a command of the stream that SageDB lacks, if one of ours has its effect. Returns the
+/// new name, which is in lower case like the old one.
+pub(super) fn translate<'a>(name: &'a [u8], args: &mut Vec<Bytes>) -> &'a [u8] {
+    let ours: &[u8] = match name {
+        // Native bitmaps are strings here. The conversion creates a key that is missing.
+        b"bitconvert" => {
+            args.push(Bytes::new());
+            b"append"
+        }
+        b"bitroarop" => b"bitop",
+        b"saddex" => {
+            let Some(members) = plain_members(args) else { return name };
+            args.drain(2..members);
+            b"sadd"
+        }
+        _ => return name,
+    };
+    args[0] = Bytes::from_static(ours);
+    ours
+}
+
+/// The position of the members of `SADDEX`, if it only adds them, without an expiry.
+fn plain_members(args: &[Bytes]) -> Option<usize> {
+    let is_plain = |arg: &Bytes| {
+        [&b"mnx"[..], b"mxx", b"keepttl"].iter().any(|option| arg.eq_ignore_ascii_case(option))
+    };
+    let keyword = 2 + args.get(2..)?.iter().position(|arg| !is_plain(arg))?;
+    let count: usize = str::from_utf8(args.get(keyword + 1)?).ok()?.parse().ok()?;
+    let is_last = args.len() - (keyword + 2) == count;
+    (args[keyword].eq_ignore_ascii_case(b"members") && is_last).then_some(keyword + 2)
 }
 
 /// The commands that have the effect of one of the stream on all keys that are not skipped, each
@@ -58,6 +93,11 @@ pub(super) fn rewrite(database: u8, args: Vec<Bytes>) -> Vec<(u8, Vec<Bytes>)> {
         (b"restore", [_, key, _, payload, ..]) if is_foreign_payload(payload) => {
             vec![delete(database, key)]
         }
+        // An ordinary set or bitmap becomes one that is skipped.
+        (b"setbit", [_, key, offset, _]) if is_beyond_strings(offset) => {
+            vec![delete(database, key)]
+        }
+        (b"saddex" | b"spexpireat", [_, key, ..]) => vec![delete(database, key)],
         _ if is_foreign_command(&name) => Vec::new(),
         _ => vec![(database, args)],
     }
@@ -72,4 +112,9 @@ fn without_xx(mut args: Vec<Bytes>, first_option: usize) -> Vec<Bytes> {
 
 fn is_foreign_payload(payload: &[u8]) -> bool {
     matches!(rdb::restore(payload, None), Err(RdbError { problem: RdbProblem::Foreign(_), .. }))
+}
+
+fn is_beyond_strings(bit: &[u8]) -> bool {
+    let bit = str::from_utf8(bit).ok().and_then(|bit| bit.parse::<usize>().ok());
+    bit.is_some_and(|bit| bit / 8 >= VALUE_BYTES_MAX)
 }

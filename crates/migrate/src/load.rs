@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::convert::{checked_key, show_key};
-use super::foreign::{ADVICE, ForeignKeys};
+use super::foreign::{ADVICE, BLESS_WARNING, ForeignKeys};
 use super::progress::SourceCounters;
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
@@ -103,6 +103,9 @@ fn verify(file: &File, limits: LoadLimits) -> anyhow::Result<RdbSummary> {
         }
     }
 
+    if reader.blessed_keys() > 0 {
+        tracing::warn!(keys = reader.blessed_keys(), "{BLESS_WARNING}");
+    }
     for (kind, keys) in skipped {
         tracing::warn!(
             r#type = kind.as_str(),

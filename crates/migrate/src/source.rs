@@ -111,9 +111,9 @@ impl MigrationSource {
         history: &str,
         offset: &str,
     ) -> anyhow::Result<(RespClient, Vec<String>)> {
-        // Without a version, Valkey refuses to send hashes with fields that expire.
+        // Without a version, Valkey refuses to send path hashes, or fields that expire.
         for args in
-            [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.0.0"]]
+            [&["REPLCONF", "capa", "eof", "capa", "psync2"][..], &["REPLCONF", "version", "9.2.0"]]
         {
             connection.writer.send(args).await?;
             connection.reader.reply().await?;

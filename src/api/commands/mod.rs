@@ -30,7 +30,7 @@ use crate::api::query::ApiCall;
 use crate::api::response::{json, plain};
 use crate::api::sender::{acquire, current_login};
 use crate::api::state::Api;
-use crate::backend::{ClientSocket, CommandRequest, RECEIVED};
+use crate::backend::{ClientSocket, CommandRequest};
 
 static HEADER_ENCODING: HeaderName = HeaderName::from_static("upstash-encoding");
 static HEADER_FORMAT: HeaderName = HeaderName::from_static("upstash-response-format");
@@ -67,7 +67,8 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
     let _permit = acquire(&api.requests, 1)?;
 
     let body_max = TXN_BODY_BYTES_MAX + api.options.max_value_bytes;
-    let body = body::read(request.into_body(), body_max, &RECEIVED, query.deadline).await?;
+    let body =
+        body::read(request.into_body(), body_max, &api.options.received, query.deadline).await?;
     let commands = match form {
         Form::Command => vec![parse::command(&body.data)?],
         Form::Pipeline | Form::Transaction => parse::commands(&body.data)?,
@@ -75,7 +76,8 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
     drop(body);
 
     // Each result is rendered as it comes, so that no more than the response is held.
-    let mut results = Results::new(encoding, form != Form::Command, acquire(&RECEIVED, 0)?);
+    let response = api.options.responses.begin();
+    let mut results = Results::new(encoding, form != Form::Command, Arc::clone(&response));
     let mut failure = None;
     let mut render = |result| {
         failure = results.push(result).err();
@@ -84,7 +86,7 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
 
     let is_transaction = form == Form::Transaction;
     let login = current_login();
-    let request = CommandRequest { commands, is_transaction, database, login, socket };
+    let request = CommandRequest { commands, is_transaction, database, login, socket, response };
     let delivery = match executor.execute(request, &mut render).await {
         Ok(delivery) => delivery,
         Err(error) => return Ok(refuse(&Failure::Command(error))),

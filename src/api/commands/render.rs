@@ -1,6 +1,7 @@
 //! Writes the results of commands as JSON. A reply has the structure that it has in RESP2.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 
 use base64::display::Base64Display;
 use base64::prelude::BASE64_STANDARD;
@@ -9,7 +10,7 @@ use keyspace::redis::reply::{Reply, show_double};
 use sagedb_protocol::redis::UnitResult;
 use serde::ser::{self, Serialize, SerializeMap, Serializer};
 
-use crate::backend::{COUNTED_BYTES_MIN, Permit};
+use crate::backend::ResponseMemory;
 
 /// The most bytes of a response. The largest value fits in base64.
 const RESPONSE_BYTES_MAX: usize = 96 * 1024 * 1024;
@@ -20,7 +21,6 @@ const SHORT_RESULT_BYTES: usize = 256;
 const SHORT_ERROR_CHARS: usize = 40;
 
 const TOO_LARGE: &str = "the response would exceed 96 MiB; read less at a time";
-const NO_MEMORY: &str = "the node has no memory for it";
 const NOT_TEXT: &str = "it is not UTF-8; send the header Upstash-Encoding: base64";
 
 /// How the strings of replies are written.
@@ -54,17 +54,15 @@ pub(super) struct Results {
     json: Vec<u8>,
     encoding: Encoding,
     is_array: bool,
-    /// The share of `json` in the memory for requests.
-    memory: Permit,
-    /// The size of that share, in bytes.
-    reserved: usize,
+    /// Counts the capacity of `json`.
+    memory: Arc<ResponseMemory>,
 }
 
 impl Results {
     /// The body is an array of results if it `is_array`, and else one result.
-    pub(super) fn new(encoding: Encoding, is_array: bool, memory: Permit) -> Self {
+    pub(super) fn new(encoding: Encoding, is_array: bool, memory: Arc<ResponseMemory>) -> Self {
         let json = if is_array { b"[".to_vec() } else { Vec::new() };
-        Self { json, encoding, is_array, memory, reserved: 0 }
+        Self { json, encoding, is_array, memory }
     }
 
     /// Appends `{"result":…}`, or else `{"error":…}`, which is also returned.
@@ -100,6 +98,7 @@ impl Results {
         let start = self.json.len();
         let mut out = Bounded { results: self, start, refusal: NOT_TEXT };
         if one_field(&mut serde_json::Serializer::new(&mut out), name, value).is_ok() {
+            self.memory.resize(self.json.capacity());
             return Ok(());
         }
 
@@ -107,22 +106,16 @@ impl Results {
         let refusal = out.refusal;
         self.json.truncate(start);
         self.json.shrink_to(2 * start);
-        self.reserved = self.reserved.min(start);
-        self.memory.resize(self.reserved).ok();
+        self.memory.resize(self.json.capacity());
         Err(refusal)
     }
 
-    /// Makes sure that the body may grow to this size.
-    fn reserve(&mut self, bytes: usize) -> Result<(), &'static str> {
-        if bytes > RESPONSE_BYTES_MAX {
-            return Err(TOO_LARGE);
+    /// Makes space for more bytes. The body grows only by half, because it can be large.
+    fn reserve(&mut self, bytes: usize) {
+        let json = &mut self.json;
+        if json.capacity() - json.len() < bytes {
+            json.reserve_exact(bytes + SHORT_RESULT_BYTES.max(json.len() / 2));
         }
-        if bytes > self.reserved.max(COUNTED_BYTES_MIN) {
-            let reserved = bytes.next_multiple_of(COUNTED_BYTES_MIN);
-            self.memory.resize(reserved).map_err(|_| NO_MEMORY)?;
-            self.reserved = reserved;
-        }
-        Ok(())
     }
 
     pub(super) fn finish(mut self) -> Vec<u8> {
@@ -139,7 +132,7 @@ fn one_field<S: Serializer>(out: S, name: &str, value: &impl Serialize) -> Resul
     object.end()
 }
 
-/// Appends one result to a body, as long as it is short or there is memory for it.
+/// Appends one result to a body, as long as it is short or the body is within its limit.
 struct Bounded<'a> {
     results: &'a mut Results,
     /// Where the result begins.
@@ -151,12 +144,11 @@ struct Bounded<'a> {
 impl Write for Bounded<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let end = self.results.json.len() + bytes.len();
-        if let Err(refusal) = self.results.reserve(end)
-            && end > self.start + SHORT_RESULT_BYTES
-        {
-            self.refusal = refusal;
+        if end > RESPONSE_BYTES_MAX.max(self.start + SHORT_RESULT_BYTES) {
+            self.refusal = TOO_LARGE;
             return Err(io::ErrorKind::StorageFull.into());
         }
+        self.results.reserve(bytes.len());
         self.results.json.write(bytes)
     }
 

@@ -34,7 +34,6 @@ use crate::api::query::ApiCall;
 use crate::api::response::{json, no_body, plain, set_index};
 use crate::api::sender::{acquire, current_login, current_user, log_change};
 use crate::api::state::{Api, ask};
-use crate::backend::RECEIVED;
 use crate::backend::download::{BACKUPS, BackupDownload, header_of, start};
 use crate::backend::rights;
 
@@ -199,7 +198,7 @@ pub(crate) async fn restore(api: Arc<Api>, call: ApiCall) -> Result<Response, Er
     let max_value_bytes = api.options.max_value_bytes;
     // JSON may need six bytes for one byte of a text, as in `\u0000`.
     let max = 6 * PAGE_BYTES_MAX + HEAD_BYTES_MAX;
-    let read = body::read(call.request.into_body(), max, &RECEIVED, deadline).await?;
+    let read = body::read(call.request.into_body(), max, &api.options.received, deadline).await?;
     let deadline =
         if deadline.is_sliding() { Deadline::sliding(RESTORE_TIMEOUT_DEFAULT) } else { deadline };
 

@@ -35,7 +35,7 @@ use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
 use crate::backend::Kv;
 use crate::backend::rights;
-use crate::backend::{Permit, RECEIVED, Reservation};
+use crate::backend::{Permit, Reservation};
 
 /// What all writes of one key have in common, after parsing and authorization.
 struct KeyWriteRequest<'a> {
@@ -101,7 +101,8 @@ pub(crate) async fn put(api: Arc<Api>, call: ApiCall) -> Result<Response, Error>
     let mut target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
 
     let max = api.options.max_value_bytes;
-    let body = body::read(call.request.into_body(), max, &RECEIVED, target.deadline).await?;
+    let body =
+        body::read(call.request.into_body(), max, &api.options.received, target.deadline).await?;
     target.deadline = body.deadline;
 
     let value = Value::new(kind, body.data)?;

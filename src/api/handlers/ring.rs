@@ -16,8 +16,8 @@ use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_user, log_change};
 use crate::api::state::{Api, ask};
+use crate::backend::CoordinatorApi;
 use crate::backend::rights;
-use crate::backend::{CoordinatorApi, RECEIVED};
 
 /// The largest request to replace shards, in bytes. It lists their open transactions.
 const REPLACE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -60,7 +60,9 @@ pub(crate) async fn replace<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
 
     let deadline = call.query.deadline;
-    let read = body::read(call.request.into_body(), REPLACE_BYTES_MAX, &RECEIVED, deadline).await?;
+    let read =
+        body::read(call.request.into_body(), REPLACE_BYTES_MAX, &api.options.received, deadline)
+            .await?;
     let mut request: ReplaceRequest = serde_json::from_slice(&read.data)
         .map_err(|error| Error::InvalidJson(error.to_string()))?;
 

@@ -12,8 +12,8 @@ use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::{Api, ask};
+use crate::backend::CoordinatorApi;
 use crate::backend::rights;
-use crate::backend::{CoordinatorApi, RECEIVED};
 
 /// The largest request, in bytes.
 const CHANGES_BYTES_MAX: usize = 64 * 1024;
@@ -34,7 +34,9 @@ pub(crate) async fn change<C: CoordinatorApi>(
     let _permit = acquire(&api.requests, 1)?;
 
     let deadline = call.query.deadline;
-    let read = body::read(call.request.into_body(), CHANGES_BYTES_MAX, &RECEIVED, deadline).await?;
+    let read =
+        body::read(call.request.into_body(), CHANGES_BYTES_MAX, &api.options.received, deadline)
+            .await?;
     let changes: SettingChanges = serde_json::from_slice(&read.data)
         .map_err(|error| Error::InvalidJson(error.to_string()))?;
 

@@ -27,8 +27,8 @@ use crate::api::query::ApiCall;
 use crate::api::response::{plain, set_index, to_json, write_body};
 use crate::api::sender::{acquire, idempotency_key};
 use crate::api::state::{Api, ask};
+use crate::backend::Permit;
 use crate::backend::rights;
-use crate::backend::{Permit, RECEIVED};
 
 /// A request with operations in its body.
 struct OpsRequest<T> {
@@ -47,7 +47,7 @@ async fn parse<T: DeserializeOwned>(
     let permit = acquire(&api.requests, 1)?;
 
     let body = request.into_body();
-    let read = body::read(body, TXN_BODY_BYTES_MAX, &RECEIVED, deadline).await?;
+    let read = body::read(body, TXN_BODY_BYTES_MAX, &api.options.received, deadline).await?;
     let parsed: Result<Object<T>, _> = serde_json::from_slice(&read.data);
     let Object(body) = parsed.map_err(|error| Error::InvalidJson(error.to_string()))?;
     Ok(OpsRequest { body, write_id, deadline: read.deadline, _permits: [permit, read.permit] })

@@ -14,7 +14,6 @@ use crate::api::query::ApiCall;
 use crate::api::response::json;
 use crate::api::sender::{acquire, current_login, log_change};
 use crate::api::state::Api;
-use crate::backend::RECEIVED;
 use crate::backend::rights;
 
 /// The largest request, in bytes.
@@ -36,7 +35,9 @@ pub(crate) async fn change(api: Arc<Api>, call: ApiCall) -> Result<Response, Err
     let _permit = acquire(&api.requests, 1)?;
 
     let deadline = call.query.deadline;
-    let read = body::read(call.request.into_body(), CHANGES_BYTES_MAX, &RECEIVED, deadline).await?;
+    let read =
+        body::read(call.request.into_body(), CHANGES_BYTES_MAX, &api.options.received, deadline)
+            .await?;
     let UserChangesBody { changes } = serde_json::from_slice(&read.data)
         .map_err(|error| Error::InvalidJson(error.to_string()))?;
     if changes.iter().any(|change| change.delete) {

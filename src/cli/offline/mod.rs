@@ -5,6 +5,7 @@ pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod dump;
 pub(super) mod inspect;
+mod lost_archive;
 mod recovered;
 pub(super) mod replace;
 pub(super) mod restore;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use keyspace::redis::names;
 use sagedb_base::small::SmallMap;
 use sagedb_cli::output::{end_progress, key_count, remark};
@@ -20,7 +20,7 @@ use sagedb_types::units::show_duration;
 use sagedb_users::UserTable;
 
 use crate::archive::catalog::Catalog;
-use crate::archive::restore::{newest_point, restore, show_time};
+use crate::archive::restore::{restore, show_time};
 use crate::offline::cut::LeftOut;
 use crate::offline::directories::StoppedReplica;
 use crate::offline::history::{GroupHistory, Progress};
@@ -68,6 +68,9 @@ fn remark_omissions(cluster: &RecoveredCluster) {
 
     for group @ RecoveredGroup { name, left_out, is_torn, .. } in &cluster.groups {
         remark_corruption(group);
+        if let Some(time) = group.archived_until.map(show_time) {
+            remark(&format!("{name} is restored only up to {time}; its later writes are missing"));
+        }
         if let Some(LeftOut { entries, since }) = left_out {
             remark(&format!(
                 "{name}: the writes from {} on are left out to keep transactions whole \
@@ -191,19 +194,13 @@ impl Selection {
         Ok(Self { lacks_entries, ..Self::new(cluster, span, time) })
     }
 
-    /// The newest restore point of an archive, or else all that the `lost` shards have. Its time is
-    /// the one up to which it has all their writes. Blocks.
+    /// An archive as of `until`, for a replacement. With `allows_partial`, shards may end earlier.
+    /// Blocks.
     pub(super) fn for_lost_shards(
         catalog: Catalog,
-        lost: &[GroupId],
+        until: TimestampMs,
         allows_partial: bool,
     ) -> anyhow::Result<Self> {
-        let until = if allows_partial {
-            catalog.end_of(lost).context("the archive has nothing of the lost shards")?
-        } else {
-            let advice = "--allow-partial takes what the lost shards have archived";
-            newest_point(&catalog).map_err(|error| anyhow::anyhow!("{error:#}; {advice}"))?
-        };
         let restored = restore(
             catalog,
             RecoveryOptions {
@@ -216,13 +213,8 @@ impl Selection {
         let (cluster, mut time) = restored?;
 
         // A cut moves back to keep transactions whole. Any shard may have had the lost keys then.
-        for group in &cluster.groups {
-            if let Some(left_out) = group.left_out {
-                time = time.min(left_out.since.saturating_sub(1));
-            }
-            if allows_partial && lost.contains(&group.id) {
-                time = time.min(group.clock);
-            }
+        for left_out in cluster.groups.iter().filter_map(|group| group.left_out) {
+            time = time.min(left_out.since.saturating_sub(1));
         }
         Ok(Self::new(cluster, Span::default(), time))
     }

@@ -1,19 +1,20 @@
 //! `sage ring replace`: gives the ranges of lost shards to new ones, and restores their keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
+use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args};
 use keyspace::redis::names;
-use sagedb_cli::args::RemoteArgs;
+use sagedb_cli::args::{RemoteArgs, one_of};
 use sagedb_cli::output::{escaped, key_count, remark};
 use sagedb_cli::transfer::backup::CheckedSource;
 use sagedb_cli::transfer::replace::Replacer;
+use sagedb_migrate::ForeignKeys;
 use sagedb_protocol::backup::BackupHeader;
 use sagedb_protocol::backup::OTHER_KEYS;
-use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::http::replace::{EndedTxn, KeyRanges, LostShard, ReplacePlan, SourceFacts};
 use sagedb_types::kv::scan::Span;
@@ -21,8 +22,9 @@ use sagedb_types::ring::ranges::{difference, intersection};
 use serde::Serialize;
 use tokio::task::block_in_place;
 
-use crate::archive::restore::{outcomes_after, show_time};
+use crate::archive::restore::show_time;
 use crate::cli::offline::archive::ArchiveKeyArgs;
+use crate::cli::offline::lost_archive::{self, ArchivedShards, PointChoice, ShardTimes};
 use crate::cli::offline::recovered::{Selection, show_age};
 
 /// Replace shards that have lost their majority for good, while the others serve
@@ -49,8 +51,11 @@ pub(crate) struct ReplaceArgs {
     /// Abandon the keys of the lost shards
     #[arg(long, group = "source")]
     without_keys: bool,
-    /// Take what the source has, even if it lacks some lost keys, if files are corrupt, or if the
-    /// shards of an archive end at different times
+    /// Which point of an archive to take. Required if several shards' archives end apart
+    #[arg(long, value_name = "POINT", value_parser = points(), conflicts_with_all = ["data", "without_keys"])]
+    as_of: Option<PointChoice>,
+    /// Take what the source has, even if it lacks some lost keys, or if files are corrupt. For an
+    /// archive, it implies --as-of newest
     #[arg(long, conflicts_with = "without_keys")]
     allow_partial: bool,
     /// Don't ask. You confirm that all replicas of the lost shards are stopped
@@ -62,21 +67,31 @@ pub(crate) struct ReplaceArgs {
     remote: RemoteArgs,
 }
 
+fn points() -> impl TypedValueParser<Value = PointChoice> {
+    one_of(&[
+        ("consistent", PointChoice::Consistent, "The last restore point of all shards"),
+        ("newest", PointChoice::Newest, "All that each lost shard has archived"),
+    ])
+}
+
 /// Where the keys come from.
 enum Source {
     Nothing,
     File(Box<CheckedSource>),
     /// An archive, or data directories.
-    Recovered(Box<Selection>),
+    Recovered(Box<Selection>, ShardTimes),
 }
 
 /// The result of the command.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Replaced {
     /// The number of keys that were restored from the source.
     restored: u64,
-    /// The time of the source.
+    /// The time of the source; the earliest one if its shards differ.
     time: Option<String>,
+    /// The time of each lost shard, if they differ.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    times: BTreeMap<String, String>,
     /// The keys of each transaction that was aborted.
     aborted: Vec<Vec<String>>,
 }
@@ -86,13 +101,14 @@ impl ReplaceArgs {
         let replacer = Replacer::new(&self.remote, self.lost_shards()?)?;
         let Some(plan) = replacer.check().await? else {
             remark("the replacement is complete already; nothing was changed");
-            return self.print(&Replaced { restored: 0, time: None, aborted: Vec::new() });
+            return self.print(&Replaced::default());
         };
 
         let mut source =
             self.read_source(&plan, replacer.shards()).await.context("nothing was changed")?;
         let time = source.time();
-        describe(&plan, replacer.shards(), time);
+        let times = source.different_times();
+        describe(&plan, replacer.shards(), time, &times);
         if !self.yes {
             replacer.confirm().await?;
         }
@@ -114,7 +130,8 @@ impl ReplaceArgs {
                 }
                 last = Some(moving);
             }
-            anyhow::Ok(Replaced { restored, time: time.map(show_time), aborted })
+            let times = times.iter().map(|(name, time)| (name.clone(), show_time(*time))).collect();
+            anyhow::Ok(Replaced { restored, time: time.map(show_time), times, aborted })
         };
 
         let advice = "the replacement is not complete; run the same command again";
@@ -122,9 +139,12 @@ impl ReplaceArgs {
     }
 
     fn print(&self, replaced: &Replaced) -> anyhow::Result<ExitCode> {
-        self.remote.form.output.print(replaced, |Replaced { restored, time, .. }| match time {
-            Some(time) => format!("done: {} restored, as of {time}", key_count(*restored)),
-            None => "done".into(),
+        self.remote.form.output.print(replaced, |Replaced { restored, time, times, .. }| {
+            let Some(time) = time else { return "done".into() };
+            let each: Vec<_> =
+                times.iter().map(|(name, time)| format!("{time} in {name}")).collect();
+            let time = if each.is_empty() { time } else { &each.join(", and ") };
+            format!("done: {} restored, as of {time}", key_count(*restored))
         })?;
         Ok(ExitCode::SUCCESS)
     }
@@ -144,11 +164,16 @@ impl ReplaceArgs {
 
     /// Reads and verifies the whole source.
     async fn read_source(&self, plan: &ReplacePlan, lost: &[LostShard]) -> anyhow::Result<Source> {
-        let mut selection = match &self.from {
+        let (mut selection, times) = match &self.from {
             None if self.without_keys => return Ok(Source::Nothing),
-            None => block_in_place(|| {
-                Selection::from_lost_replicas(&self.data, &plan.lost, self.allow_partial)
-            })?,
+            None => {
+                let selection = block_in_place(|| {
+                    Selection::from_lost_replicas(&self.data, &plan.lost, self.allow_partial)
+                })?;
+                let groups = selection.cluster.groups.iter();
+                let times = groups.map(|group| (group.name.clone(), group.clock)).collect();
+                (selection, times)
+            }
             Some(path) => {
                 match path.to_str().filter(|text| text.contains("://") || path.is_dir()) {
                     Some(location) => self.read_archive(location, plan).await?,
@@ -170,30 +195,27 @@ impl ReplaceArgs {
 
         let header = selection.cluster.header(&Span::default(), &|key| plan.keys.holds(key), 0)?;
         remark_count(header.groups.iter().map(|group| group.keys).sum());
-        Ok(Source::Recovered(Box::new(selection)))
+        Ok(Source::Recovered(Box::new(selection), times))
     }
 
-    async fn read_archive(&self, location: &str, plan: &ReplacePlan) -> anyhow::Result<Selection> {
+    async fn read_archive(
+        &self,
+        location: &str,
+        plan: &ReplacePlan,
+    ) -> anyhow::Result<(Selection, ShardTimes)> {
         let mut catalogs = self.key.catalogs(location).await?.into_iter();
         let catalog = catalogs.find(|catalog| catalog.archive.cluster == plan.cluster);
-        let catalog =
+        let mut catalog =
             catalog.with_context(|| format!("{location} has no archive of this cluster"))?;
+        catalog.add_fences(&plan.fenced);
 
-        block_in_place(|| {
-            let mut selection =
-                Selection::for_lost_shards(catalog.clone(), &plan.lost, self.allow_partial)?;
-
-            // The other shards have gone on after that point, and may show how a transaction ended.
-            let time = selection.time;
-            let resolution = selection.cluster.resolution();
-            let undecided = resolution.undecided_txns().map(|(txn, _)| txn);
-            let wanted: BTreeSet<TxnId> = undecided.chain(&plan.in_doubt).copied().collect();
-            if !wanted.is_empty() {
-                let outcomes = outcomes_after(&catalog, time, &wanted)?;
-                resolution.committed.extend(wanted.iter().filter(|txn| outcomes.commits(txn)));
-            }
-            Ok(selection)
-        })
+        let choice = self.as_of.or(self.allow_partial.then_some(PointChoice::Newest));
+        let ArchivedShards { selection, times, problems } =
+            block_in_place(|| lost_archive::read(&catalog, plan, choice))?;
+        for problem in problems {
+            self.accept_partial(&problem)?;
+        }
+        Ok((selection, times))
     }
 
     /// Blocks.
@@ -203,7 +225,8 @@ impl ReplaceArgs {
         plan: &ReplacePlan,
         lost: &[LostShard],
     ) -> anyhow::Result<Source> {
-        let file = CheckedSource::of_file(path, Span::default())?;
+        ensure!(self.as_of.is_none(), "--as-of needs an archive, but {} is a file", path.display());
+        let file = CheckedSource::of_file(path, Span::default(), ForeignKeys::Refuse)?;
         let header = file.content.header.as_ref();
         let Some(header) = header.filter(|header| header.cluster == Some(plan.cluster)) else {
             bail!("{} is not a backup of this cluster", path.display());
@@ -235,20 +258,24 @@ fn remark_count(keys: u64) {
 }
 
 /// Says what the replacement will do, and what it can't.
-fn describe(plan: &ReplacePlan, lost: &[LostShard], time: Option<TimestampMs>) {
+fn describe(plan: &ReplacePlan, lost: &[LostShard], time: Option<TimestampMs>, times: &ShardTimes) {
     for (old, new) in lost.iter().zip(&plan.replacements) {
         let urls = new.urls.join(", ");
         remark(&format!("{} is replaced by the new shard {} at {urls}", old.name, new.name));
     }
 
     let share = format!("{:.1}% of the keys", plan.share * 100.0);
+    let show = |time| format!("{} ({} ago)", show_time(time), show_age(time));
     remark(&match time {
-        Some(time) => {
-            let age = show_age(time);
-            format!("{share} go back to {} ({age} ago); later writes are lost", show_time(time))
+        Some(time) if times.is_empty() => {
+            format!("{share} go back to {}; later writes are lost", show(time))
         }
+        Some(_) => format!("{share} go back to the time of their shard; later writes are lost"),
         None => format!("{share} are abandoned"),
     });
+    for (name, time) in times {
+        remark(&format!("{name} goes back to {}", show(*time)));
+    }
     if plan.keys.holds(&names::functions()) {
         remark(match time {
             Some(_) => "all functions go back to that time, too",
@@ -269,7 +296,17 @@ impl Source {
         match self {
             Self::Nothing => None,
             Self::File(file) => file.content.header.as_ref().map(|header| header.ts),
-            Self::Recovered(selection) => Some(selection.time),
+            Self::Recovered(selection, _) => Some(selection.time),
+        }
+    }
+
+    /// That time for each shard; empty if all have the same.
+    fn different_times(&self) -> ShardTimes {
+        match self {
+            Self::Recovered(_, times) if times.values().min() < times.values().max() => {
+                times.clone()
+            }
+            Self::Nothing | Self::File(_) | Self::Recovered(..) => ShardTimes::new(),
         }
     }
 
@@ -281,7 +318,7 @@ impl Source {
                 let highest_version = floor.max(file.content.highest_version);
                 SourceFacts { highest_version, ..SourceFacts::default() }
             }
-            Self::Recovered(selection) => {
+            Self::Recovered(selection, _) => {
                 let highest_version = selection.cluster.highest_version;
                 let resolution = selection.cluster.resolution();
                 SourceFacts {
@@ -301,7 +338,7 @@ impl Source {
         let mut aborted: BTreeMap<_, _> =
             aborted.into_iter().map(|txn| (txn.id, txn.keys)).collect();
 
-        if let Self::Recovered(selection) = self {
+        if let Self::Recovered(selection, _) = self {
             let resolution = selection.cluster.resolution();
             resolution.committed.extend(committed.iter().map(|txn| txn.id));
             resolution.committed.retain(|txn| !aborted.contains_key(txn));
@@ -319,7 +356,7 @@ impl Source {
         Ok(match self {
             Self::Nothing => None,
             Self::File(file) => Some(file.select(keys)?),
-            Self::Recovered(selection) => {
+            Self::Recovered(selection, _) => {
                 selection.only = Some(keys);
                 Some(CheckedSource::of_lines(&|write| selection.render(write))?)
             }

@@ -8,6 +8,7 @@ use clap::Args;
 use sagedb_cli::args::{DatabaseArgs, RemoteArgs, one_of};
 use sagedb_cli::transfer::backup::{CheckedSource, NO_KEY_SELECTED, Saved};
 use sagedb_cli::transfer::restore::{Restore, UsersChoice};
+use sagedb_migrate::ForeignKeys;
 use sagedb_types::clock::{Clock, SystemClock};
 use sagedb_types::kv::scan::Span;
 use sagedb_types::kv::write::Merge;
@@ -74,6 +75,9 @@ pub(crate) struct RestoreArgs {
     /// Leave out the search indexes. Otherwise a different index of the same name is an error
     #[arg(long, conflicts_with = "to")]
     without_indexes: bool,
+    /// Leave out the keys of an RDB file whose types SageDB lacks, and list them
+    #[arg(long, conflicts_with = "to")]
+    skip_unsupported_types: bool,
     #[command(flatten)]
     key: ArchiveKeyArgs,
     /// Which value wins if a key has one. Required if the cluster holds keys
@@ -177,7 +181,10 @@ impl RestoreArgs {
     }
 
     fn read_file(&self, prefix: &str) -> anyhow::Result<CheckedSource> {
-        let source = CheckedSource::of_file(&self.file, Span::of_prefix(prefix.as_bytes()))?;
+        let foreign_keys =
+            if self.skip_unsupported_types { ForeignKeys::Skip } else { ForeignKeys::Refuse };
+        let span = Span::of_prefix(prefix.as_bytes());
+        let source = CheckedSource::of_file(&self.file, span, foreign_keys)?;
         ensure!(source.content.keys > 0 || prefix.is_empty(), NO_KEY_SELECTED);
 
         let has_content = source.content.header.is_some() || source.content.items() > 0;

@@ -8,7 +8,7 @@
 //! | [`OldTxnsTasks`] | ends transactions whose coordinator may have died |
 //! | [`MetadataRepair`] | copies the users and the settings to groups that have missed a change |
 //! | [`GroupView`] of each group | routes requests to the leader |
-//! | [`replaced`] | stops the replicas of lost groups that have come back |
+//! | [`replaced`] | stops lost groups that have come back, and new ones at their URLs |
 //! | [`Outages`], [`UnusedGroups`] | log what an operator should know |
 //!
 //! Without a ring, a round polls all known URLs. With one, it polls the members of suspect groups,
@@ -159,7 +159,7 @@ impl RingDiscovery {
                 self.rebalancing.advance(&active, &reports, asked);
             }
             self.old_txns.advance(&self.dispatcher, &active, &reports);
-            replaced::notify(&self.dispatcher, &active.topology, &self.view).await;
+            replaced::notify(&self.dispatcher, &active, &self.view).await;
         }
 
         match self.claimer.advance(&mut self.view, &reports).await {

@@ -12,6 +12,7 @@ use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_base::runtime::{self, join_all};
 use sagedb_protocol::command::{Action, Outcome, Refusal};
+use sagedb_protocol::versions::NEWEST;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::kv::consistency::Consistency;
@@ -74,6 +75,9 @@ pub(in crate::coordinator) async fn write(
     deadline: Deadline,
 ) -> Result<Option<ClusterMetadata>, Error> {
     let mut ring = dispatcher.ring.active_by(deadline).await?;
+    if kind == MetadataKind::Users && ring.level() < NEWEST {
+        check_old_nodes_know(&metadata.text)?;
+    }
     let known = metadata.version - 1;
     let read_newer = ReadMetadata { kind, known, consistency: Consistency::Linearizable };
 
@@ -111,6 +115,21 @@ pub(in crate::coordinator) async fn write(
             }
         }
         ring = dispatcher.ring.refresh(&ring, ROUTE_PAUSE_MAX, deadline).await?;
+    }
+}
+
+/// Refuses ACL rules that name a command of the newest protocol. A node of the last release can't
+/// parse such users, and so would neither start nor learn of later changes.
+fn check_old_nodes_know(users: &str) -> Result<(), Error> {
+    const NEW_COMMANDS: [&str; 3] = ["lmovem", "zmove", "zmovemember"];
+
+    let rules = users.split([' ', '\n', '(', ')', '|']);
+    let mut commands = rules.filter_map(|rule| rule.strip_prefix(['+', '-']));
+    match commands.find(|name| NEW_COMMANDS.contains(name)) {
+        Some(name) => Err(Error::ChangeRefused {
+            reason: format!("a rule can name {name} only after `sage cluster finalize`"),
+        }),
+        None => Ok(()),
     }
 }
 

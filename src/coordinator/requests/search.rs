@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use futures::future::try_join_all;
-use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
+use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX, memory_share};
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::search::{GroupSearch, SearchReply, SearchTask};
 use sagedb_types::deadline::Deadline;
@@ -69,10 +69,11 @@ impl Coordinator {
         deadline: Deadline,
     ) -> Result<SearchReply, Error> {
         let reply = self.dispatcher.send(group, search, deadline).await?;
+        let bytes_max = memory_share(self.max_memory, 4, RESULTS_BYTES_MAX);
         if let SearchReply::Done { result, .. } = &reply
-            && bytes.fetch_add(result.len(), Relaxed) + result.len() > RESULTS_BYTES_MAX
+            && bytes.fetch_add(result.len(), Relaxed) + result.len() > bytes_max
         {
-            let max = RESULTS_BYTES_MAX >> 20;
+            let max = bytes_max >> 20;
             return Err(Error::BadRequest(format!(
                 "the results of all shards exceed {max} MiB; read less at a time"
             )));

@@ -38,6 +38,7 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
 use crate::raft::replica::read_index::{self, ReadWaiter};
+use crate::raft::replica::standing::RingStanding;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
 use crate::raft::replication::addresses::Addresses;
@@ -63,7 +64,6 @@ use crate::raft::tasks::{
     archiving, clocks, compaction, comparison, defragmentation, disk_space, eviction, expiry,
     leadership, lost_files, shedding,
 };
-use crate::store::datadir::marker;
 use crate::store::snapshot::Snapshots;
 use crate::store::state::State;
 
@@ -161,7 +161,7 @@ impl Replica {
             archive,
             siblings,
             first_term,
-            is_replaced: marker::is_replaced(&options.data).into(),
+            standing: RingStanding::load(&options),
             proposals,
             mailboxes: Arc::new(Mailboxes::within(options.max_memory)),
             long_results: LongResults::default(),

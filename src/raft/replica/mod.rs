@@ -19,12 +19,13 @@ mod settings;
 pub(crate) mod siblings;
 #[cfg(test)]
 pub(crate) mod simulation;
+pub(crate) mod standing;
 pub(crate) mod status;
 pub(crate) mod workload;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -51,6 +52,7 @@ use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
 use crate::raft::replica::read_index::ReadWaiter;
 use crate::raft::replica::siblings::Siblings;
+use crate::raft::replica::standing::RingStanding;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replication::snapshot_stream::{SnapshotReceiver, SnapshotSends};
 use crate::raft::shared::change_feed::ChangeFeed;
@@ -81,8 +83,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) siblings: Siblings,
     /// The term in which the replica saw its group founded; `None` if it was opened with data.
     pub(crate) first_term: Option<OnceLock<Term>>,
-    /// Whether another group has replaced this one. Then the replica serves nothing.
-    pub(crate) is_replaced: AtomicBool,
+    pub(crate) standing: RingStanding,
 
     /// The queue of jobs for the executor.
     pub(crate) proposals: JobQueues<mpsc::Sender<QueuedJob>>,
@@ -238,7 +239,7 @@ impl Replica {
 
     /// Fails once this replica is quarantined, or its group is replaced.
     pub(crate) fn check_trusted(&self) -> Result<(), Error> {
-        if self.is_replaced.load(Relaxed) {
+        if self.standing.is_replaced.load(Relaxed) {
             return Err(Error::unavailable("this shard was lost, and another one has replaced it"));
         }
         match self.comparison.quarantined_for.get() {

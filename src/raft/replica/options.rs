@@ -47,6 +47,8 @@ pub(crate) struct ReplicaOptions {
     pub(crate) moved: bool,
     /// The URLs of the other members, for a group that is forming or has moved.
     pub(crate) peers: Vec<String>,
+    /// Whether its group is meant for an existing ring, as with `--into`.
+    pub(crate) joins_ring: bool,
     /// Its port for Redis Cluster clients.
     pub(crate) cluster_port: Option<u16>,
     /// The URL at which Redis clients reach its node, unless that is the node's own.
@@ -129,6 +131,7 @@ impl Default for ReplicaOptions {
             url: String::new(),
             moved: false,
             peers: Vec::new(),
+            joins_ring: false,
             cluster_port: None,
             announced: None,
             sentinel_port: None,

@@ -1,5 +1,5 @@
 //! A replica's part in the [replacement](sagedb_protocol::moves::replacement) of a lost group: as
-//! a member of a group that remains, or of the lost one.
+//! a member of a group that remains, of the new one, or of the lost one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -90,6 +90,36 @@ impl Replica {
         Ok(())
     }
 
+    /// Fails while the group is meant for a ring, but has no claim. It would own every key, and so
+    /// report the ring's keys as absent, and acknowledge writes that the ring never sees.
+    pub(crate) fn check_joined(&self) -> Result<(), Error> {
+        let is_waiting = |state: &State| {
+            let is_fenced = !state.replacements.is_initial();
+            state.claim.is_none() && (is_fenced || self.standing.is_reserved.load(Relaxed))
+        };
+        if self.state.read(is_waiting) {
+            return Err(Error::unavailable(
+                "this shard serves no keys until it is part of its ring; if it replaces a lost \
+                 shard, run `sage ring replace`",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Stops serving keys until the group has a claim, because it has the URL of a lost group.
+    pub(crate) async fn accept_reservation(&self) -> Result<(), String> {
+        if !self.standing.is_reserved.swap(true, Relaxed) {
+            tracing::warn!(
+                "this shard has the address of a lost one, so it serves no keys until `sage ring \
+                 replace` has run"
+            );
+        }
+
+        let data = self.options.data.clone();
+        let recorded = on_thread(move || marker::record_reserved(&data)).await;
+        recorded.flatten().map_err(|error| error.to_string())
+    }
+
     /// Stops serving for good, because the groups in `ring` have replaced this one. The data stays.
     ///
     /// # Errors
@@ -102,7 +132,7 @@ impl Replica {
             return Err("this shard goes on without that ring".into());
         }
 
-        if !self.is_replaced.swap(true, Relaxed) {
+        if !self.standing.is_replaced.swap(true, Relaxed) {
             tracing::warn!(
                 data = %self.options.data.display(),
                 "this shard was lost and has been replaced; the replica keeps its data, but serves \

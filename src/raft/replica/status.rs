@@ -77,7 +77,8 @@ impl Replica {
             is_transferring: progress::is_transferring(),
             voter_shortage: self.voter_shortage(),
             replacements: Arc::clone(&state.replacements),
-            is_replaced: self.is_replaced.load(Relaxed),
+            is_replaced: self.standing.is_replaced.load(Relaxed),
+            is_reserved: self.standing.is_reserved.load(Relaxed),
             memory: MemoryReport {
                 max: self.options.max_memory.unwrap_or(0),
                 evicted_keys: self.changes.evicted().get(),

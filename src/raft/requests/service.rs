@@ -281,6 +281,7 @@ impl Replica {
             | Request::ListShards
             | Request::Inquire { .. }
             | Request::Replaced(_)
+            | Request::Reserve
             | Request::ChangeMembers(_) => Box::pin(self.answer_operator(request)).await,
 
             // Messages that only Raft peers may send.
@@ -312,6 +313,7 @@ impl Replica {
                 Response::Findings(found.await.map(Box::new))
             }
             Request::Replaced(ring) => Response::Accepted(self.accept_replacement(ring).await),
+            Request::Reserve => Response::Accepted(self.accept_reservation().await),
             Request::ChangeMembers(change) => {
                 Response::MembersChanged(self.change_group(change).await)
             }

@@ -26,6 +26,7 @@ struct FeedState {
     /// One signal for each [`WatchRequest::poller`], which ends that poller's waiting requests.
     superseded: Box<[Notify]>,
     awaited: watch::Sender<()>,
+    changed_keys: Counter,
     expired: Counter,
     evicted: Counter,
 }
@@ -41,6 +42,7 @@ impl ChangeFeed {
             changed: Notify::new(),
             superseded,
             awaited: watch::Sender::default(),
+            changed_keys: Counter::default(),
             expired: Counter::default(),
             evicted: Counter::default(),
         }))
@@ -55,26 +57,27 @@ impl ChangeFeed {
     pub(crate) fn add(&self, changes: Vec<(Index, Vec<HistoryEvent>)>) {
         let mut history = self.0.history.lock();
         let mut has_events = false;
+        let mut changed_keys = 0;
 
         // Trims old changes first, so that waiting watchers find all new ones.
         history.trim();
         for (index, events) in changes {
             has_events |= !events.is_empty();
             for event in &events {
-                match event {
-                    HistoryEvent::Change(event) if event.change == Change::Expire => {
-                        self.0.expired.inc()
-                    }
-                    HistoryEvent::Change(event) if event.notice == Some(KeyEvent::Evicted) => {
-                        self.0.evicted.inc()
-                    }
-                    HistoryEvent::Change(_) | HistoryEvent::Moved(_) => continue,
-                };
+                let HistoryEvent::Change(event) = event else { continue };
+                let is_signal = matches!(event.change, Change::Message(_) | Change::Notice);
+                changed_keys += u64::from(!is_signal);
+                if event.change == Change::Expire {
+                    self.0.expired.inc();
+                } else if event.notice == Some(KeyEvent::Evicted) {
+                    self.0.evicted.inc();
+                }
             }
             history.record(index, events);
         }
 
         drop(history);
+        self.0.changed_keys.inc_by(changed_keys);
         if has_events {
             self.0.changed.notify_waiters();
         }
@@ -83,6 +86,11 @@ impl ChangeFeed {
     /// Drops the oldest changes, down to a fraction of the limit.
     pub(crate) fn shrink(&self, divisor: usize) {
         self.0.history.lock().shrink(divisor);
+    }
+
+    /// The number of changes of keys.
+    pub(crate) fn changed(&self) -> &Counter {
+        &self.0.changed_keys
     }
 
     /// The number of values that have expired.

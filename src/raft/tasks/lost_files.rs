@@ -128,7 +128,7 @@ fn find_loss(storage: &ReplicaStorage) -> io::Result<Option<(CorruptFile, String
 /// Makes the state durable again. After a failure, the next call goes on from where this one was.
 async fn restore(replica: &Replica) -> io::Result<()> {
     let storage = Arc::clone(&replica.storage);
-    let is_replaced = replica.is_replaced.load(Relaxed);
+    let is_replaced = replica.standing.is_replaced.load(Relaxed);
     let created = replica.options.marker.clone();
     let (lacks_segment, lacks_snapshot) = on_thread(move || {
         restore_directory(&storage, is_replaced)?;

@@ -39,7 +39,7 @@ use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
 
-use crate::backend::LocalShard;
+use crate::backend::{LocalShard, ResponseMemory};
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::call::LocalCall;
 use crate::resp::other_nodes::Gathered;
@@ -78,6 +78,8 @@ pub(super) struct Client {
     published: Mutex<Predecessors>,
     /// See [`Origin::order`](crate::backend::Origin::order).
     units_by_runs: AtomicUsize,
+    /// The memory of the response, if the commands are those of an HTTP request.
+    pub(super) response: Option<Arc<ResponseMemory>>,
     /// Whether [`Deliveries`] has pops of this client whose replies are not sent yet.
     has_unsent_pops: AtomicBool,
     /// Whether [`Deliveries`] may have pops of this client whose replies are sent.
@@ -125,6 +127,7 @@ impl Client {
             about: ClientInfo::new(id, endpoint, may_be_silent),
             published: Mutex::default(),
             units_by_runs: AtomicUsize::new(0),
+            response: None,
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,

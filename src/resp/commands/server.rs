@@ -22,7 +22,7 @@ use sagedb_users::denials;
 use sagedb_users::user::ADMIN_COMMAND;
 use tokio::time::sleep;
 
-use crate::backend::{CoordinatorApi, Kv, SlowCommand};
+use crate::backend::{CoordinatorApi, Kv, SaveRules, SlowCommand};
 use crate::resp::RespServer;
 use crate::resp::activity::SLOW_ENTRIES_MAX;
 use crate::resp::call::{LocalCall, map};
@@ -67,6 +67,7 @@ struct ConfigChanges<'a> {
     password: Option<&'a [u8]>,
     is_protected: Option<bool>,
     numbers: Vec<(&'a AtomicI64, i64)>,
+    save_rules: Option<SaveRules>,
 }
 
 impl Client {
@@ -162,7 +163,8 @@ impl Client {
         ];
         let file =
             file.into_iter().filter_map(|(name, text)| Some((name, text?.display().to_string())));
-        constants.chain(timeout).chain(file).chain(variables).chain(cluster).collect()
+        let rules = server.save_rules().map(|rules| ("save", rules.lock().to_string()));
+        constants.chain(timeout).chain(file).chain(rules).chain(variables).chain(cluster).collect()
     }
 
     /// `CONFIG SET`. An invalid argument or a missing right changes nothing. The changes that can
@@ -209,6 +211,9 @@ impl Client {
         }
         if let Some(is_on) = changes.is_protected {
             server.options.is_protected.store(is_on, Relaxed);
+        }
+        if let Some((rules, changed)) = server.save_rules().zip(changes.save_rules) {
+            *rules.lock() = changed;
         }
         for (parameter, number) in changes.numbers {
             parameter.store(number, Relaxed);
@@ -288,6 +293,7 @@ impl<'a> ConfigChanges<'a> {
                 b"no" => self.is_protected = Some(false),
                 _ => return Err("argument must be 'yes' or 'no'".into()),
             },
+            "save" if server.save_rules().is_some() => self.save_rules = Some(text()?.parse()?),
             "requirepass" => self.password = Some(value),
             _ if settings::names().any(|setting| setting == name) => {
                 let value = settings::normalize(name, text()?)?;

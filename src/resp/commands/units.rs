@@ -55,9 +55,14 @@ impl Client {
         let is_repeatable = |(unit, reply): (&Unit, &Option<UnitResult>)| {
             reply.is_none() || unit.access() == Access::Read
         };
-        if reserved.is_none() && units.iter().zip(&executed).all(is_repeatable) {
+        let fits_response = self.response.as_ref().is_none_or(|response| response.may_grow(bytes));
+        if (reserved.is_none() || !fits_response) && units.iter().zip(&executed).all(is_repeatable)
+        {
             let reads = &units[..executed.iter().take_while(|reply| reply.is_some()).count()];
-            drop(executed);
+            drop((executed, reserved));
+            if let Some(response) = &self.response {
+                Box::pin(response.reserve(bytes)).await;
+            }
             reserved = Some(Box::pin(unsent.reserve(bytes)).await);
             let deadline = Deadline::sliding(request_timeout()).soft();
             executed =

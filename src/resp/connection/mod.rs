@@ -34,7 +34,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, cop
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-use crate::backend::{COUNTED_BYTES_MIN, OutputBuffers, Permit, RECEIVED, Reservation};
+use crate::backend::{COUNTED_BYTES_MIN, Options, OutputBuffers, Permit, Pool, Reservation};
 use crate::resp::IDLE_COMMANDS_MAX;
 use crate::resp::connection::parser::{Argv, ParseError, Parser, ParserLimits, held_bytes};
 
@@ -46,7 +46,7 @@ const READ_BYTES: usize = 16 * 1024;
 const IDLE_BYTES_MAX: usize = 256;
 /// The most bytes that are read at once, so that their commands can be executed together.
 const READ_AHEAD_BYTES: usize = 256 * 1024;
-/// The most memory of the backlog, in bytes: half of the budget for all clients.
+/// The most memory of the backlog, in bytes, even if the budget for all clients has more.
 const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A batch takes no further commands once it has this many, or this much memory in bytes.
 pub(super) const BATCH_COMMANDS_MAX: usize = 1000;
@@ -92,6 +92,7 @@ pub(super) struct RespSocket<S> {
     /// The share of the output budget that is reserved for the last request's replies.
     pub(super) reserved: Reservation,
     unsent: OutputBuffers,
+    received: Pool,
 }
 
 /// What happens to the commands that arrive.
@@ -144,7 +145,7 @@ struct InputMemory {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
-    pub(super) fn new(socket: S, limits: ParserLimits, unsent: OutputBuffers) -> Self {
+    pub(super) fn new(socket: S, limits: ParserLimits, options: &Options) -> Self {
         Self {
             socket,
             reads: WakeFilter::default(),
@@ -164,7 +165,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
             replies: Vec::new(),
             pushed_bytes: 0,
             reserved: Reservation::default(),
-            unsent,
+            unsent: options.unsent.clone(),
+            received: options.received.clone(),
         }
     }
 
@@ -499,7 +501,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespSocket<S> {
     #[inline]
     fn charge_memory(&mut self, user: Option<&User>) -> Result<(), Error> {
         let bytes = self.memory.batch_bytes + self.parser.held_bytes() + self.backlog_bytes();
-        RECEIVED.hold(&mut self.memory.permit, user, bytes)
+        self.received.hold(&mut self.memory.permit, user, bytes)
     }
 
     /// Whether all further commands are refused. The connection must then be closed after their

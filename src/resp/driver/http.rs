@@ -12,6 +12,7 @@
 
 use std::future::Ready;
 use std::io;
+use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -26,14 +27,14 @@ use sagedb_types::error::Error;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, join, sink};
 use tokio::time::{Sleep, sleep};
 
-use crate::backend::{CommandRequest, Commands, Delivery, RECEIVED, ResultFuture, ResultSink};
+use crate::backend::{CommandRequest, Commands, Delivery, ResultFuture, ResultSink};
 use crate::resp::RespServer;
 use crate::resp::advertising::ClientEndpoint;
 use crate::resp::commands::Client;
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::connection::{BATCH_COMMANDS_MAX, CommandBatch};
 use crate::resp::driver::Driver;
-use crate::resp::session::{Disconnect, Session};
+use crate::resp::session::{Answer, Disconnect, Session};
 use crate::resp::unsupported::check_over_http;
 
 /// How often a request that waits, as during `CLIENT PAUSE`, checks whether its client has left.
@@ -54,11 +55,11 @@ async fn execute(
     request: CommandRequest,
     results: ResultSink<'_>,
 ) -> Result<Option<Arc<dyn Delivery>>, CommandError> {
-    let CommandRequest { commands, is_transaction, database, login, socket } = request;
+    let CommandRequest { commands, is_transaction, database, login, socket, response } = request;
 
     let mut memory = None;
     let user = login.as_ref().and_then(|login| login.user()).map(Arc::as_ref);
-    RECEIVED.hold(
+    server.options.received.hold(
         &mut memory,
         user,
         commands.iter().flatten().map(|args| held_bytes(args)).sum(),
@@ -77,6 +78,7 @@ async fn execute(
     let input = UntilClosed { probe: socket.probe.clone(), timer: None };
     let mut driver = Driver::new(client, join(input, sink()), stopped);
     driver.session = Session::logged_in(login);
+    driver.client.response = Some(response);
     let mut connection = ShortConnection { driver, closed: None };
 
     if database != 0 {
@@ -219,6 +221,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ShortConnection<S> {
             "the request was killed, or its user has changed"
         };
         Error::unavailable(reason).into()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
+    /// Waits until an HTTP response may take more replies. Returns whether it had to.
+    pub(super) async fn wait_for_response_memory(&mut self) -> bool {
+        // The response has the earlier replies by now, and counts them itself.
+        drop(mem::take(&mut self.link.socket.reserved));
+        let Some(response) = self.client.response.as_ref().filter(|response| !response.may_grow(0))
+        else {
+            return false;
+        };
+        response.reserve(0).await;
+        true
+    }
+
+    /// Passes on the result of a command of an HTTP request. A kept pop returns to its list if the
+    /// response has no place for its reply.
+    pub(super) async fn pass_result(&mut self, mut answer: Answer, results: ResultSink<'_>) {
+        let is_kept_pop = answer.result.as_mut().is_ok_and(|reply| self.client.receive_pop(reply));
+        self.record(&answer);
+
+        let is_in_response = results(answer.result);
+        if is_kept_pop && !is_in_response {
+            self.client.return_last_pop();
+        }
+        self.yield_if_due().await;
     }
 }
 

@@ -35,7 +35,7 @@ use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use self::link::Link;
-use crate::backend::{Permit, RECEIVED, ResultSink};
+use crate::backend::{Permit, ResultSink};
 use crate::executor::read::without_state;
 use crate::resp::commands::{
     Barriers, BlockSignals, Boundary, Client, DELIVERED_AFTER, Elapsed, Feeds, WritePermit,
@@ -93,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         };
 
         let limits = server.parser_limits(session.is_authenticated(&node));
-        let socket = RespSocket::new(socket, limits, server.options.unsent.clone());
+        let socket = RespSocket::new(socket, limits, &server.options);
         let link = Link::new(&client, socket, node.users_version, stopped);
 
         let now = host::now();
@@ -367,7 +367,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Returns the memory that the session no longer holds to the budget.
     fn release_memory(&mut self) {
         if self.memory.is_some() {
-            RECEIVED.hold(&mut self.memory, None, self.session.held_bytes()).ok();
+            let received = &self.client.server.options.received;
+            received.hold(&mut self.memory, None, self.session.held_bytes()).ok();
         }
     }
 
@@ -400,6 +401,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Sends the session's pending commands on keys to their leaders.
     async fn execute(&mut self) -> io::Result<Input> {
+        if self.client.response.is_some() && Box::pin(self.wait_for_response_memory()).await {
+            // The session then checks the user's rights, and asks again.
+            return Ok(Input::Executed(Vec::new()));
+        }
+
         self.barriers = Barriers::default();
         let begun = self.begin_request();
         let execution = self.session.execution(&self.node);
@@ -505,7 +511,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             Check::Redirect { slot, was_redirected } => {
                 client.redirect(slot, was_redirected).await.map(|()| None)
             }
-            Check::Reserve(bytes) => RECEIVED
+            Check::Reserve(bytes) => client
+                .server
+                .options
+                .received
                 .hold(&mut self.memory, client.user(), bytes)
                 .map(|()| None)
                 .map_err(Into::into),
@@ -528,6 +537,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     async fn request(&mut self, request: Request) -> io::Result<Input> {
         // Some commands never await. A thousand of them must not starve other tasks.
         consume_budget().await;
+        if self.client.response.is_some() {
+            Box::pin(self.wait_for_response_memory()).await;
+        }
         if self.link.follow_muting(&self.session) {
             Box::pin(self.link.classify_close(&self.session)).await;
         }
@@ -681,19 +693,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // one, which bounds their memory.
         let must_flush = self.link.socket.push(reply);
         if must_flush { self.link.flush().await } else { Ok(()) }
-    }
-
-    /// Passes on the result of a command of an HTTP request. A kept pop returns to its list if the
-    /// response has no place for its reply.
-    async fn pass_result(&mut self, mut answer: Answer, results: ResultSink<'_>) {
-        let is_kept_pop = answer.result.as_mut().is_ok_and(|reply| self.client.receive_pop(reply));
-        self.record(&answer);
-
-        let is_in_response = results(answer.result);
-        if is_kept_pop && !is_in_response {
-            self.client.return_last_pop();
-        }
-        self.yield_if_due().await;
     }
 
     /// Counts and logs a command that has its result.

@@ -14,7 +14,7 @@ use keyspace::effect::Message;
 use keyspace::redis::glob::{Pattern, Steps};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX};
+use sagedb_base::limits::{GROUPS_MAX, MEMBERS_MAX, memory_share};
 use sagedb_protocol::peer::clients::{SummaryBucket, SummaryEntry, SummaryUpdate};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host;
@@ -33,7 +33,7 @@ const LEASE: Duration = Duration::from_secs(1);
 /// After this time without an update, a copy is dropped.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// The memory of all copies, in bytes. Further entries are left out.
+/// The most memory of all copies, in bytes. Further entries are left out.
 const BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The memory charged for an entry besides its name, and for indexing a pattern, in bytes.
 const ENTRY_BYTES: usize = 160;
@@ -42,11 +42,11 @@ const PATTERN_BYTES: usize = 768;
 /// The copies by the URLs of their nodes.
 type CopiesByNode = BTreeMap<String, Arc<SummaryCopy>>;
 
-#[derive(Default)]
 pub(in crate::resp) struct SummaryCopies {
     /// Copy-on-write, so that no lock is held while patterns are matched.
     copies: Mutex<Arc<CopiesByNode>>,
     used_bytes: Arc<AtomicUsize>,
+    max_bytes: usize,
 }
 
 /// The subscriptions at the main port of another node.
@@ -76,6 +76,12 @@ struct CopiedEntry {
 }
 
 impl SummaryCopies {
+    /// Copies that take at most an eighth of `--max-memory`.
+    pub(in crate::resp) fn within(max_memory: Option<u64>) -> Self {
+        let max_bytes = memory_share(max_memory, 8, BYTES_MAX);
+        Self { copies: Mutex::default(), used_bytes: Arc::default(), max_bytes }
+    }
+
     pub(in crate::resp) fn all(&self) -> Arc<CopiesByNode> {
         Arc::clone(&self.copies.lock())
     }
@@ -102,14 +108,14 @@ impl SummaryCopies {
             state.version = upto;
             for (number, entries) in buckets {
                 state.clear(number);
-                state.fill(number, entries);
+                state.fill(number, entries, self.max_bytes);
             }
             let capacity = 2 * state.counts.len();
             state.counts.shrink_to(capacity);
         }
 
         // Once memory is free again, ask for all buckets.
-        if state.is_truncated && self.used_bytes.load(Relaxed) < BYTES_MAX / 2 {
+        if state.is_truncated && self.used_bytes.load(Relaxed) < self.max_bytes / 2 {
             state.is_truncated = false;
             state.version = 0;
         }
@@ -231,13 +237,13 @@ impl CopyState {
     }
 
     /// Fills an empty bucket, if the entries fit into memory.
-    fn fill(&mut self, number: usize, mut entries: Vec<CopiedEntry>) {
+    fn fill(&mut self, number: usize, mut entries: Vec<CopiedEntry>, max_bytes: usize) {
         if entries.is_empty() {
             return;
         }
 
         let bytes: usize = entries.iter().map(CopiedEntry::bytes).sum();
-        if self.used_bytes.load(Relaxed) + bytes > BYTES_MAX {
+        if self.used_bytes.load(Relaxed) + bytes > max_bytes {
             if !self.is_truncated {
                 tracing::warn!("other nodes have too many subscriptions; PUBLISH counts only some");
             }

@@ -16,17 +16,38 @@ use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 
 use keyspace::effect::Message;
 use parking_lot::Mutex;
+use sagedb_base::limits::memory_share;
 use sagedb_types::key::Key;
 use tokio::sync::Notify;
 
 use crate::resp::pubsub::EVENTS;
 
-/// The memory for all subscriptions and waiting messages of a process, in bytes.
+/// The most memory for all subscriptions and waiting messages of a process, in bytes.
 pub(super) const BYTES_MAX: usize = 256 * 1024 * 1024;
 /// A client may use the free memory divided by this, so that slow clients can't exhaust it.
 const SHARE: usize = 8;
 /// The memory charged for a subscription or a message besides its text, in bytes.
 pub(super) const OVERHEAD_BYTES: usize = 256;
+
+/// The memory of all subscriptions and waiting messages of a node.
+#[derive(Debug)]
+pub(super) struct InboxMemory {
+    pub(super) used_bytes: AtomicUsize,
+    max_bytes: usize,
+}
+
+impl InboxMemory {
+    /// A quarter of `--max-memory`.
+    pub(super) fn within(max_memory: Option<u64>) -> Self {
+        Self { used_bytes: AtomicUsize::new(0), max_bytes: memory_share(max_memory, 4, BYTES_MAX) }
+    }
+}
+
+impl Default for InboxMemory {
+    fn default() -> Self {
+        Self::within(None)
+    }
+}
 
 /// A message on its way to the subscribers of this process.
 #[derive(Debug)]
@@ -68,7 +89,7 @@ impl LocalMessage {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) struct MessageSeq(pub(super) u64);
 
-/// A client's pending messages. `used` is the memory of all inboxes of the process.
+/// A client's pending messages. `memory` is that of all inboxes of the process.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     state: Mutex<InboxState>,
@@ -87,39 +108,44 @@ struct InboxState {
 }
 
 impl InboxState {
-    fn fits(&self, used: &AtomicUsize, bytes: usize) -> bool {
-        self.bytes + bytes <= BYTES_MAX.saturating_sub(used.load(Relaxed)) / SHARE
+    fn fits(&self, memory: &InboxMemory, bytes: usize) -> bool {
+        self.bytes + bytes
+            <= memory.max_bytes.saturating_sub(memory.used_bytes.load(Relaxed)) / SHARE
     }
 
-    fn reserve(&mut self, used: &AtomicUsize, bytes: usize) {
+    fn reserve(&mut self, memory: &InboxMemory, bytes: usize) {
         self.bytes += bytes;
-        used.fetch_add(bytes, Relaxed);
+        memory.used_bytes.fetch_add(bytes, Relaxed);
     }
 
-    fn release(&mut self, used: &AtomicUsize, bytes: usize) {
+    fn release(&mut self, memory: &InboxMemory, bytes: usize) {
         self.bytes -= bytes;
-        used.fetch_sub(bytes, Relaxed);
+        memory.used_bytes.fetch_sub(bytes, Relaxed);
     }
 
     /// A message counts fully for each client, but only once for the process.
-    fn push(&mut self, used: &AtomicUsize, sequence: MessageSeq, message: &Arc<LocalMessage>) {
+    fn push(&mut self, memory: &InboxMemory, sequence: MessageSeq, message: &Arc<LocalMessage>) {
         let is_first = message.holders.fetch_add(1, AcqRel) == 0;
-        used.fetch_add(if is_first { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
+        memory
+            .used_bytes
+            .fetch_add(if is_first { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
         self.bytes += message.bytes();
         self.messages.push_back((sequence, Arc::clone(message)));
     }
 
-    fn pop(&mut self, used: &AtomicUsize) {
+    fn pop(&mut self, memory: &InboxMemory) {
         let Some((_, message)) = self.messages.pop_front() else { return };
         let is_last = message.holders.fetch_sub(1, AcqRel) == 1;
-        used.fetch_sub(if is_last { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
+        memory
+            .used_bytes
+            .fetch_sub(if is_last { message.bytes() } else { OVERHEAD_BYTES }, Relaxed);
         self.bytes -= message.bytes();
     }
 
-    fn end(&mut self, used: &AtomicUsize, reason: &'static str) {
+    fn end(&mut self, memory: &InboxMemory, reason: &'static str) {
         self.ended.get_or_insert(reason);
         while !self.messages.is_empty() {
-            self.pop(used);
+            self.pop(memory);
         }
     }
 }
@@ -128,7 +154,7 @@ impl Inbox {
     /// Queues a message once, however many subscriptions of the client may want it.
     pub(super) fn push(
         &self,
-        used: &AtomicUsize,
+        memory: &InboxMemory,
         sequence: MessageSeq,
         message: &Arc<LocalMessage>,
     ) {
@@ -139,10 +165,10 @@ impl Inbox {
         state.newest = sequence;
 
         // An empty inbox takes a message of any size, because its client is not behind.
-        if state.messages.is_empty() || state.fits(used, message.bytes()) {
-            state.push(used, sequence, message);
+        if state.messages.is_empty() || state.fits(memory, message.bytes()) {
+            state.push(memory, sequence, message);
         } else {
-            state.end(used, "it reads messages too slowly");
+            state.end(memory, "it reads messages too slowly");
         }
         self.wake.notify_one();
     }
@@ -166,8 +192,8 @@ impl Inbox {
     }
 
     /// Removes the oldest message.
-    pub(super) fn pop(&self, used: &AtomicUsize) {
-        self.state.lock().pop(used);
+    pub(super) fn pop(&self, memory: &InboxMemory) {
+        self.state.lock().pop(memory);
     }
 
     /// Waits until a message may have arrived, or the client must be disconnected.
@@ -176,23 +202,23 @@ impl Inbox {
     }
 
     /// Reserves memory for a subscription. Returns `false` if that exceeds the client's limit.
-    pub(super) fn reserve(&self, used: &AtomicUsize, bytes: usize) -> bool {
+    pub(super) fn reserve(&self, memory: &InboxMemory, bytes: usize) -> bool {
         let mut state = self.state.lock();
-        let fits = state.fits(used, bytes);
+        let fits = state.fits(memory, bytes);
         if fits {
-            state.reserve(used, bytes);
+            state.reserve(memory, bytes);
         }
         fits
     }
 
     /// Undoes [`Inbox::reserve`].
-    pub(super) fn release(&self, used: &AtomicUsize, bytes: usize) {
-        self.state.lock().release(used, bytes);
+    pub(super) fn release(&self, memory: &InboxMemory, bytes: usize) {
+        self.state.lock().release(memory, bytes);
     }
 
     /// Drops the messages, and disconnects the client.
-    pub(super) fn end(&self, used: &AtomicUsize, reason: &'static str) {
-        self.state.lock().end(used, reason);
+    pub(super) fn end(&self, memory: &InboxMemory, reason: &'static str) {
+        self.state.lock().end(memory, reason);
         self.wake.notify_one();
     }
 }
@@ -203,20 +229,20 @@ mod tests {
 
     #[test]
     fn large_messages_to_many_clients_disconnect_none() {
-        let used = AtomicUsize::new(0);
+        let memory = InboxMemory::default();
         let inboxes = [(); 300].map(|()| Inbox::default());
         let data = vec![0; 1024 * 1024].into();
         let message = Message { channel: "news".into(), data, is_sharded: false };
         for sequence in [1, 2].map(MessageSeq) {
             let delivery = Arc::new(LocalMessage::published(message.clone()));
             for inbox in &inboxes {
-                inbox.push(&used, sequence, &delivery);
+                inbox.push(&memory, sequence, &delivery);
             }
         }
         for inbox in &inboxes {
             assert!(inbox.front(MessageSeq(2)).is_ok());
-            inbox.end(&used, "it has left");
+            inbox.end(&memory, "it has left");
         }
-        assert_eq!(used.load(Relaxed), 0);
+        assert_eq!(memory.used_bytes.load(Relaxed), 0);
     }
 }

@@ -36,7 +36,6 @@ mod tests;
 mod tracking;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use bytes::Bytes;
 use keyspace::effect::Message;
@@ -84,8 +83,8 @@ pub(super) struct Broker {
     replica: Option<Arc<str>>,
     /// A Sentinel port has no relays: its subscribers get only the node's own messages.
     is_sentinel: bool,
-    /// The memory of all subscriptions and waiting messages of the node.
-    used_bytes: Arc<AtomicUsize>,
+    /// The main port and the cluster ports share this.
+    memory: Arc<inbox::InboxMemory>,
     /// One for each [`RelaySource`].
     relays: [Relay; 2],
     /// `notify-keyspace-events`. If it was never set, subscriptions that begin with `__key` get all
@@ -96,20 +95,22 @@ pub(super) struct Broker {
 
 impl Broker {
     pub(super) fn for_main_port(summary: Option<SharedSummary>, max_memory: Option<u64>) -> Self {
-        Self { summary, tracking: Tracking::within(max_memory), ..Self::default() }
+        let memory = Arc::new(inbox::InboxMemory::within(max_memory));
+        Self { summary, memory, tracking: Tracking::within(max_memory), ..Self::default() }
     }
 
     /// The broker of a cluster port of the same node.
     pub(super) fn for_cluster_port(&self, replica: &Arc<str>) -> Self {
-        let used_bytes = Arc::clone(&self.used_bytes);
+        let memory = Arc::clone(&self.memory);
         let tracking = Tracking::within(self.tracking.max_memory);
-        Self { replica: Some(Arc::clone(replica)), used_bytes, tracking, ..Self::default() }
+        Self { replica: Some(Arc::clone(replica)), memory, tracking, ..Self::default() }
     }
 
     /// The broker of the Sentinel port of the same node.
-    pub(super) fn for_sentinel_port() -> Self {
+    pub(super) fn for_sentinel_port(max_memory: Option<u64>) -> Self {
         // Any user may subscribe here, and must not use up the memory of the other ports.
-        Self { is_sentinel: true, ..Self::default() }
+        let memory = Arc::new(inbox::InboxMemory::within(max_memory));
+        Self { is_sentinel: true, memory, ..Self::default() }
     }
 
     fn change_summary(&self, change: impl FnOnce(&mut Summary)) {
@@ -135,7 +136,7 @@ impl Broker {
         let mut index = self.index.lock();
         let sequence = index.next_sequence();
         for inbox in index.inboxes(&delivery) {
-            inbox.push(&self.used_bytes, sequence, &delivery);
+            inbox.push(&self.memory, sequence, &delivery);
         }
     }
 }

@@ -275,7 +275,7 @@ impl Broker {
                 RelayStop::Failed(reason) => {
                     tracing::warn!(reason, "disconnecting subscribers, who could miss messages");
                     for inbox in self.inboxes_of(&self.index.lock(), source) {
-                        inbox.end(&self.used_bytes, "it could miss messages");
+                        inbox.end(&self.memory, "it could miss messages");
                     }
                     if source == RelaySource::Keys {
                         self.tracking.flush_and_disconnect();

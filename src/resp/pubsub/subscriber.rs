@@ -132,7 +132,7 @@ impl Subscriber {
     ) -> Result<bool, CommandError> {
         self.has_subscribed.store(true, Relaxed);
         let mut state = self.state.lock();
-        let memory = &self.broker.used_bytes;
+        let memory = &self.broker.memory;
         let permit = if state.is_empty() { Some(watches.take_for(user, 1)?) } else { None };
         let reserve = |bytes| {
             let is_reserved = self.inbox.reserve(memory, bytes + OVERHEAD_BYTES);
@@ -185,7 +185,7 @@ impl Subscriber {
         };
 
         self.broker.change_summary(|summary| summary.remove(kind, name));
-        self.inbox.release(&self.broker.used_bytes, bytes + OVERHEAD_BYTES);
+        self.inbox.release(&self.broker.memory, bytes + OVERHEAD_BYTES);
         if state.is_empty() {
             state.permit = None;
         }
@@ -219,13 +219,13 @@ impl Subscriber {
                 || self.state.lock().expand(&delivery, &mut pushes, &mut steps);
             if is_finished {
                 self.state.lock().resume_after = None;
-                self.inbox.pop(&self.broker.used_bytes);
+                self.inbox.pop(&self.broker.memory);
             }
 
             // A push for a lost message shows that the client would have got that message.
             if delivery.is_lost && !pushes.is_empty() {
                 let reason = "it has missed a message";
-                self.inbox.end(&self.broker.used_bytes, reason);
+                self.inbox.end(&self.broker.memory, reason);
                 return Err(io::Error::other(reason));
             }
 
@@ -321,6 +321,6 @@ impl Drop for Subscriber {
                 self.remove(kind, name);
             }
         }
-        self.inbox.end(&self.broker.used_bytes, "it has left");
+        self.inbox.end(&self.broker.memory, "it has left");
     }
 }

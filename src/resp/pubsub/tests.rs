@@ -66,10 +66,10 @@ fn patterns_are_charged_the_memory_that_they_take() {
     let memory = allocation_counter::measure(|| {
         kept = Some(subscriber(&broker, ChannelKind::Pattern, &names));
     });
-    let charged = broker.used_bytes.load(Relaxed) as u64;
+    let charged = broker.memory.used_bytes.load(Relaxed) as u64;
     assert!(memory.bytes_max <= charged, "{} bytes, charged {charged}", memory.bytes_max);
     drop(kept);
-    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+    assert_eq!(broker.memory.used_bytes.load(Relaxed), 0);
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn a_slow_client_is_disconnected_and_leaves_the_memory_to_others() {
     }
     assert!(slow.next(None).await.is_err());
     drop((slow, quick));
-    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+    assert_eq!(broker.memory.used_bytes.load(Relaxed), 0);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn the_patterns_of_a_user_are_bounded_and_leave_capacity_to_others() {
     greedy.remove(ChannelKind::Pattern, &pattern(0).into());
     assert_eq!(add(&greedy, Some(&ann), ChannelKind::Pattern, &pattern(refused)), Ok(true));
     drop((greedy, other));
-    assert_eq!(broker.used_bytes.load(Relaxed), 0);
+    assert_eq!(broker.memory.used_bytes.load(Relaxed), 0);
 }
 
 #[test]
@@ -179,7 +179,7 @@ proptest! {
 fn a_copy_converges_although_updates_are_lost_repeated_and_reordered() {
     let name = |number: u32| Bytes::from(format!("{number:0100}"));
     let mut summary = Summary::new(7);
-    let copies = SummaryCopies::default();
+    let copies = SummaryCopies::within(None);
     let mut delayed = Vec::new();
     let mut acknowledged = 0;
     for round in 0..10 {

@@ -56,7 +56,7 @@ pub(super) use self::writes::{call_may_write, command_has_effect, command_may_wr
 use crate::backend::LocalShard;
 use crate::resp::unsupported::CommandSet;
 
-/// The most memory of a command or transaction, in bytes: half of the budget for all clients.
+/// The most memory of a command or transaction, in bytes, even if the budget has more.
 pub(super) const COMMAND_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The state of one connection.

@@ -33,6 +33,7 @@ pub(crate) fn with_node(
             marker: Some(marker::path(&node.data, &name)),
             url: at(&node.url),
             peers: node.peers.iter().map(at).collect(),
+            joins_ring: into.is_some() || !shards.are_first(),
             cluster_port: cluster_ports.next(),
             sentinel_port: server.advertising.sentinel_port,
             default_name: name.clone(),

@@ -4,7 +4,7 @@
 //! `<group>.created` is beside the directory of a node's replica. `ARCHIVED` is in it, and names
 //! the archive in which the replica has last found a restore point. `<group>.learned` is beside it,
 //! if the node has learned from its peers that it needs this replica. `REPLACED` is in it, if its
-//! group was lost and has been replaced.
+//! group was lost and has been replaced. `RESERVED` is in it, if it has the URL of a lost group.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -16,6 +16,9 @@ const ARCHIVE_FILE: &str = "ARCHIVED";
 const CONTENT: &[u8] = b"This shard had data here. Delete this file to let it start without.\n";
 const REPLACED_FILE: &str = "REPLACED";
 const REPLACED_CONTENT: &[u8] = b"Another shard has replaced this one, so it serves nothing.\n";
+const RESERVED_FILE: &str = "RESERVED";
+const RESERVED_CONTENT: &[u8] =
+    b"This shard has the address of a lost one. Delete this file to let it serve without a ring.\n";
 const LEARNED_SUFFIX: &str = ".learned";
 const LEARNED_CONTENT: &[u8] = b"The other nodes have this shard, so this one starts it, too.\n";
 
@@ -81,4 +84,14 @@ pub(crate) fn record_replaced(data: &Path) -> io::Result<()> {
 /// Whether [`record_replaced`] was called for the replica in `data`.
 pub(crate) fn is_replaced(data: &Path) -> bool {
     data.join(REPLACED_FILE).exists()
+}
+
+/// Records durably that the replica in `data` has the URL of a lost group.
+pub(crate) fn record_reserved(data: &Path) -> io::Result<()> {
+    small_file::write(&Real, &data.join(RESERVED_FILE), RESERVED_CONTENT)
+}
+
+/// Whether [`record_reserved`] was called for the replica in `data`.
+pub(crate) fn is_reserved(data: &Path) -> bool {
+    data.join(RESERVED_FILE).exists()
 }

@@ -40,7 +40,7 @@ impl ChangeSource for Distant {
 impl Distant {
     fn start() -> (Self, Arc<Hub>) {
         let group = Self(Arc::new(Mutex::new(ChangeHistory::new(usize::MAX, 0))));
-        (group.clone(), Hub::new(group, CancellationToken::new()))
+        (group.clone(), Hub::new(group, None, CancellationToken::new()))
     }
 
     fn record(&self, event: HistoryEvent) {

@@ -80,7 +80,7 @@ impl Groups {
     }
 
     fn hub(self: &Arc<Self>) -> Arc<Hub> {
-        Hub::new(Arc::clone(self), CancellationToken::new())
+        Hub::new(Arc::clone(self), None, CancellationToken::new())
     }
 
     /// Writes keys with one entry. Returns the version of the first.

@@ -275,6 +275,9 @@ async fn the_replacement_of_a_silent_shard_takes_no_healthy_keys() {
         if log.contains("or for `sage ring replace`") { Ok(()) } else { Err(log) }
     })
     .await;
+    let waiting = format!("{}/shards/127.0.0.7-{port}-1", new[0].url);
+    let refusal = world.http.put(&waiting, "key", "unseen").await.expect(503).text();
+    assert!(refusal.contains("serves no keys until it is part of its ring"), "{refusal}");
 
     let pair = format!("127.0.0.4-{port}-1=127.0.0.7:{port}");
     let replace = format!("sage ring replace {pair} --from archive --yes");

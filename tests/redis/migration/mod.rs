@@ -4,6 +4,7 @@ mod configured_users;
 mod evidence;
 mod foreign_types;
 mod indexes;
+mod newer_servers;
 mod newer_writes;
 mod old_volume;
 mod other_images;

@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 
 use redis::{Commands, pipe};
+use rustix::process::Signal;
 
 use super::until_reply;
 use crate::cluster::nodes::{node, nodes};
+use crate::common::command::stop;
 use crate::common::resp::connect;
 use crate::common::tools::{isolate, test_name};
 use crate::common::until::until;
@@ -262,4 +264,67 @@ fn a_save_succeeds_although_the_last_one_now_belongs_to_another_user() {
 
     // In a user namespace without a mapping, even root is subject to the modes of files.
     isolate("-U", test_name(&body), body);
+}
+
+/// Whether the last save has this text. Short strings are not compressed.
+fn is_saved(world: &World, text: &str) -> bool {
+    let file = fs::read(world.directory().join("data/dump.rdb")).unwrap_or_default();
+    file.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+}
+
+async fn until_saved(world: &World, text: &str) {
+    until(text, async || if is_saved(world, text) { Ok(()) } else { Err(String::new()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn once_a_node_has_saved_its_rules_renew_the_file() {
+    let mut world = World::new();
+    let flags = ["--dir", "data", "--save", "1", "1", "--save", "900 5"];
+    let mut node = start(&mut world, &flags).await;
+    let mut client = connect(&node.url);
+    assert_eq!(client.call("CONFIG GET save"), "[save 1 1 900 5]");
+    client.call("SET k first");
+    assert_eq!(stop(&mut node, Signal::TERM).await, Some(0));
+    assert!(!world.directory().join("data/dump.rdb").exists());
+
+    world.start(&mut node).await;
+    let mut client = connect(&node.url);
+    assert_eq!([client.call("SAVE"), client.call("SET k second")], ["OK", "OK"]);
+    until_saved(&world, "second").await;
+    let library = "#!lua name=third\nredis.register_function('f', function() end)";
+    redis::cmd("FUNCTION").arg(("LOAD", library)).exec(&mut redis(&node.url)).expect("loaded");
+    until_saved(&world, "third").await;
+
+    // A change from before a crash counts, even if a snapshot has it.
+    assert_eq!(client.call("CONFIG SET save 3600"), "ERR");
+    client.send_pipeline(&["CONFIG SET save ''", "SET k fourth", "BGREWRITEAOF"]).expect("sent");
+    assert_eq!([client.next(), client.next()], ["OK", "OK"]);
+    node.kill();
+    world.start(&mut node).await;
+    until_saved(&world, "fourth").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_node_that_has_saved_saves_at_its_stop_unless_that_is_turned_off() {
+    for flags in [&[][..], &["--save", ""], &["--shutdown-on-sigterm", "nosave"]] {
+        let mut world = World::new();
+        let mut node = start(&mut world, &[&["--dir", "data"], flags].concat()).await;
+        let mut client = connect(&node.url);
+        assert_eq!(client.call("SAVE"), "OK");
+
+        // The file must have the last write that this client gets acknowledged.
+        let mut writer = redis(&node.url);
+        let writing = thread::spawn(move || {
+            let is_written =
+                |number: &u64| writer.set::<_, _, ()>(format!("k{number}."), 1).is_ok();
+            (0..u64::MAX).take_while(is_written).last()
+        });
+        until_reply(&node.url, "EXISTS k9.", ":1").await;
+        assert_eq!(stop(&mut node, Signal::TERM).await, Some(0));
+
+        let last = writing.join().expect("no panic").expect("a write");
+        assert_eq!(is_saved(&world, &format!("k{last}.")), flags.is_empty(), "{flags:?}");
+    }
 }

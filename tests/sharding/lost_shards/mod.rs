@@ -3,6 +3,8 @@
 //! `jepsen replace` does that under load, and `store::apply::moves` checks it during moves.
 
 mod flushes;
+mod mistaken;
+mod points;
 mod returning;
 mod unfinished;
 
@@ -10,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use redis::{Commands, cmd};
+use rustix::process::Signal;
 use sagedb_base::limits::REQUEST_TIMEOUT_MAX;
 use sagedb_protocol::versions::OLDEST;
 use serde_json::{Value as Json, json};
@@ -207,8 +210,8 @@ async fn the_home_shard_and_another_are_replaced_at_once_under_other_names() {
     }
     until_archived(&world, "archive").await;
 
-    red.kill_all();
-    green.kill_all();
+    red.signal(0, Signal::STOP);
+    green.signal(0, Signal::STOP);
     let pink = world.start_group("pink", 1, &["--id", "pink"]).await;
     let teal = world.start_group("teal", 3, &["--id", "teal"]).await;
     let args = format!("red={} green={} --from archive --yes", pink.url(0), teal.url(1));

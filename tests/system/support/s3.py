@@ -56,6 +56,7 @@ class Proxy(http.server.ThreadingHTTPServer):
         self.bytes_per_second = None
         self.unlistable_folders = []
         self.folders_without_conditional_writes = []
+        self.has_object_lock = False
 
     def environment(self):
         return {
@@ -99,6 +100,12 @@ class Forwarder(http.server.BaseHTTPRequestHandler):
         proxy.counts[operation] += 1
 
         if "if-none-match" in self.headers and self.is_in(proxy.folders_without_conditional_writes):
+            return 501, [], b"<Error><Code>NotImplemented</Code></Error>"
+        if operation == "PUT" and proxy.has_object_lock and "x-amz-checksum-sha256" not in self.headers:
+            message = "Content-MD5 OR x-amz-checksum- HTTP header is required"
+            return 400, [], f"<Error><Code>InvalidRequest</Code><Message>{message}</Message></Error>".encode()
+        # Some stores lack the deletion of several objects.
+        if operation == "POST":
             return 501, [], b"<Error><Code>NotImplemented</Code></Error>"
         if operation == "LIST" and self.is_in(proxy.unlistable_folders):
             return 403, [], b"<Error><Code>AccessDenied</Code></Error>"

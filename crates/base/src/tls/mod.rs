@@ -35,14 +35,14 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
 };
-use sagedb_client::tls::{KEY_TYPES, certificates, private_key, provider, without_resumption};
+use sagedb_client::tls::{KEY_TYPES, private_key, provider, without_resumption};
 use sagedb_types::http::{CertificateKind, CertificateStatus};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
 
 pub use rustls::ClientConfig;
-pub use sagedb_client::tls::{TlsError, explain, trusting};
+pub use sagedb_client::tls::{TlsError, certificates, explain, trusting};
 pub use tokio_rustls::client::TlsStream;
 
 /// Makes our cryptography the default, for libraries that build their own clients.

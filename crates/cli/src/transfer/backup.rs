@@ -9,6 +9,7 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures::future::BoxFuture;
 use sagedb_client::{Backup, Client, ClientError};
+use sagedb_migrate::ForeignKeys;
 use sagedb_migrate::backup::{
     BackupInput, BackupOutput, BackupSummary, Checker, Download, STDIO, omissions,
 };
@@ -155,7 +156,7 @@ impl VerifyArgs {
             header: BackupHeader,
         }
 
-        let source = CheckedSource::of_file(&self.file, Span::default())?;
+        let source = CheckedSource::of_file(&self.file, Span::default(), ForeignKeys::Refuse)?;
         let BackupSummary { keys, header, .. } = source.content;
         if source.is_rdb {
             let verified = serde_json::json!({ "keys": keys });
@@ -193,13 +194,13 @@ pub struct CheckedSource {
 
 impl CheckedSource {
     /// Verifies a backup, an RDB file or the lines of another program, and selects a span.
-    pub fn of_file(file: &Path, span: Span) -> anyhow::Result<Self> {
+    pub fn of_file(file: &Path, span: Span, foreign_keys: ForeignKeys) -> anyhow::Result<Self> {
         let read = || {
             let mut input = BackupInput::repeatable(file)?;
             let is_rdb = input.is_rdb()?;
             if is_rdb {
                 let mut progress = ProgressPrinter::start();
-                let converted = input.convert(&mut |keys| progress.show(keys, None));
+                let converted = input.convert(foreign_keys, &mut |keys| progress.show(keys, None));
                 end_progress();
                 input = converted?;
             }

@@ -45,6 +45,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command::grow("linsert", 5, Keys::FIRST, linsert),
     Command::read("llen", 2, Keys::FIRST, |db, args| Ok(Reply::count(length(db, &args.key()?)?))),
     Command::grow("lmove", 5, Keys::TWO, lmove),
+    Command::grow("lmovem", -5, Keys::TWO, lmovem),
     Command::write("lmpop", -4, Keys::NUMBERED, lmpop).flagged(&[Flag::Pops]),
     Command::write("lpop", -2, Keys::FIRST, |db, args| pop(db, args, End::Left))
         .flagged(&[Flag::Pops]),
@@ -116,6 +117,55 @@ fn lmove(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let source = args.key()?;
     let target = args.key()?;
     transfer(db, &source, parse_end(args)?, &target, parse_end(args)?)
+}
+
+/// `LMOVEM source destination LEFT|RIGHT LEFT|RIGHT [COUNT|EXACTLY count OBO|BULK]`
+fn lmovem(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
+    let source = args.key()?;
+    let target = args.key()?;
+    let from = parse_end(args)?;
+    let to = parse_end(args)?;
+
+    let mut count = 1;
+    let mut is_exact = false;
+    let mut keeps_order = true;
+    if args.rest().len() == 3 {
+        let mode = args.choice([("count", false), ("exactly", true)]);
+        is_exact = mode.ok_or_else(CommandError::syntax)?;
+        count = at_least(args, 1, "count should be greater than 0")?;
+        keeps_order =
+            args.choice([("obo", false), ("bulk", true)]).ok_or_else(CommandError::syntax)?;
+    }
+    args.end()?;
+
+    let list = db.get::<List>(&source)?.filter(|list| !is_exact || list.len() >= count);
+    let Some(list) = list else { return Ok(Reply::NilArray) };
+
+    // Put the elements into the order that they will have in the target.
+    let mut moved = Vec::new();
+    for element in from.walk(list.iter()).take(count) {
+        db.budget.step(element.len())?;
+        moved.push((db.budget.bulk(element)?, Element::from(element)));
+    }
+    if (keeps_order && from == End::Right) || (!keeps_order && to == End::Left) {
+        moved.reverse();
+    }
+    let (replies, mut elements): (Vec<_>, Vec<_>) = moved.into_iter().unzip();
+
+    // As in `transfer`, the push comes first. At the same end, the pop would undo it.
+    let mut popped = elements.len();
+    if source == target && from == to {
+        let index = if to == End::Left { 0 } else { list.len() - popped };
+        let removed = std::mem::take(&mut popped);
+        db.mutate(&target, ListMutation::Splice { index, removed, elements }, push_event(to))?;
+    } else {
+        if to == End::Left {
+            elements.reverse();
+        }
+        add(db, &target, to, elements)?;
+    }
+    remove(db, &source, from, popped)?;
+    Ok(Reply::Array(replies))
 }
 
 /// `RPOPLPUSH source destination`
@@ -319,8 +369,11 @@ fn peek<'a>(db: &'a Keyspace<'_>, key: &Key, end: End) -> Result<Option<&'a [u8]
 }
 
 fn add(db: &mut Keyspace<'_>, key: &Key, end: End, elements: Vec<Element>) -> Result<()> {
-    let event = if end == End::Left { KeyEvent::Lpush } else { KeyEvent::Rpush };
-    db.mutate(key, ListMutation::Push(end, elements), event).map(drop)
+    db.mutate(key, ListMutation::Push(end, elements), push_event(end)).map(drop)
+}
+
+fn push_event(end: End) -> KeyEvent {
+    if end == End::Left { KeyEvent::Lpush } else { KeyEvent::Rpush }
 }
 
 fn remove(db: &mut Keyspace<'_>, key: &Key, end: End, count: usize) -> Result<()> {

@@ -5,6 +5,7 @@ use std::io::Read;
 use bytes::Bytes;
 use crc::{Digest, Table};
 
+use super::envelope::{self, ENVELOPE_BYTES, FileBytes};
 use super::input::RdbInput;
 use super::templates::{self, Templates};
 use super::{CRC, ForeignType, LIBRARY, RdbError, RdbProblem, RdbResult, modules, output, values};
@@ -14,6 +15,8 @@ use crate::value::Value;
 
 /// Types count up from 0, and opcodes down from 255.
 const OPCODE_MIN: u8 = 128;
+/// In Redis, `BLESS` protects the next key from eviction.
+const NO_EVICTION: u8 = 241;
 /// In Redis, the metadata of a module for a key. In Valkey, a migration of slots.
 const METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -68,24 +71,35 @@ pub enum RdbRecord {
 
 /// Reads a file, one value at a time. The checksum is at the end, so no record can be trusted
 /// before [`FileReader::next_record`] has returned `None`.
-pub struct FileReader<R> {
-    input: RdbInput<'static, R>,
+pub struct FileReader<R: Read> {
+    input: RdbInput<'static, FileBytes<R>>,
     database: u8,
     templates: Templates,
     /// The key whose value is being read.
     key: Option<Bytes>,
+    blessed_keys: u64,
 }
 
 impl<R: Read> FileReader<R> {
     /// Whether a file that begins with these bytes is in this format.
     pub fn recognizes(start: &[u8]) -> bool {
-        start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
+        [b"REDIS", &b"VALKEY"[..], envelope::MAGIC].iter().any(|magic| start.starts_with(magic))
     }
 
     /// Reads the header. The reader should be buffered.
     pub fn new(reader: R) -> Result<Self, RdbError> {
-        let mut input = RdbInput::new(reader, None);
-        let header = input.array::<9>().and_then(|header| {
+        let at_start = |problem| RdbError { offset: 0, key: None, problem };
+        let mut input = RdbInput::new(FileBytes::Plain(reader), None);
+        let mut start = input.array::<ENVELOPE_BYTES>();
+        if let Ok(envelope) = start
+            && envelope.starts_with(envelope::MAGIC)
+        {
+            input = RdbInput::new(input.reader.unwrap_from(envelope).map_err(at_start)?, None);
+            start = input.array();
+        }
+
+        let header = start.and_then(|start| {
+            let header = [&start[..], &input.array::<2>()?].concat();
             let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"));
             let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
             input.is_valkey = header.starts_with(b"VALKEY");
@@ -93,7 +107,12 @@ impl<R: Read> FileReader<R> {
             Ok(())
         });
         header.map_err(|problem| input.error(None, problem))?;
-        Ok(Self { input, database: 0, templates: Templates::default(), key: None })
+        Ok(Self { input, database: 0, templates: Templates::default(), key: None, blessed_keys: 0 })
+    }
+
+    /// How many keys so far were protected from eviction. Their records don't show that.
+    pub fn blessed_keys(&self) -> u64 {
+        self.blessed_keys
     }
 
     /// The next record; `None` after the checksum. It must not be called again then.
@@ -123,6 +142,7 @@ impl<R: Read> FileReader<R> {
                 SLOT_SIZES => _ = (input.number()?, input.number()?, input.number()?),
                 FREQUENCY => _ = input.byte()?,
                 IDLE_TIME => _ = input.number()?,
+                NO_EVICTION if !input.is_valkey => self.blessed_keys += 1,
                 PROPERTY => {
                     let name = input.string()?.into();
                     return Ok(Some(RdbRecord::Property(name, input.string()?.into())));
@@ -147,7 +167,7 @@ impl<R: Read> FileReader<R> {
                             value.map(|value| RdbRecord::Key { database, name, value, expires })
                         }
                         Err(RdbProblem::Foreign(kind)) => {
-                            kind.skip(input)?;
+                            let kind = kind.skip(input)?;
                             Some(RdbRecord::ForeignKey { database, name, kind, expires })
                         }
                         Err(problem) => return Err(problem),

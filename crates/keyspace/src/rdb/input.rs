@@ -72,6 +72,9 @@ impl<'a, R: Read> RdbInput<'a, R> {
                     buffer = &mut buffer[count..];
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                    return Err(RdbProblem::Truncated);
+                }
                 Err(error) => return Err(RdbProblem::Io(error)),
             }
         }

@@ -6,7 +6,7 @@
 //! payload   type │ value │ version: u16 │ CRC-64
 //! ```
 //!
-//! We read the encodings of Redis 2 to 8.10 and Valkey 7 to 9, and write the oldest one that can
+//! We read the encodings of Redis 2 to 8.12 and Valkey 7 to 9, and write the oldest one that can
 //! hold a value. A new version adds types and opcodes, but keeps the old ones. So files of any
 //! version are read, up to a type or opcode that is unknown. `docs/decisions/migration.md` says why
 //! this is our own code.
@@ -16,15 +16,19 @@
 //! packed    the containers within strings: listpacks, ziplists, intsets and zipmaps
 //! values    the encodings of strings, lists, sets, sorted sets and hashes
 //! stream    those of streams
+//! bitmap    that of native bitmaps, which become strings
 //! templates those of hashes that share their fields
 //! modules   that of JSON documents, and the global data of modules
 //! cbor      the newer encoding of JSON documents
 //! foreign   the types that are skipped
+//! envelope  the compression of a whole file
 //! file      the records of a file
 //! output    lengths and strings, written
 //! ```
 
+mod bitmap;
 mod cbor;
+mod envelope;
 mod file;
 mod foreign;
 mod input;

@@ -5,7 +5,7 @@ use std::io::Read;
 use super::input::RdbInput;
 use super::packed::{Container, PackedItem};
 use super::templates::{self, Templates};
-use super::{ForeignType, RdbProblem, RdbResult, modules, output, stream};
+use super::{ForeignType, RdbProblem, RdbResult, bitmap, modules, output, stream};
 use crate::TimestampMs;
 use crate::collections::list::End;
 use crate::collections::{Collection, Hash, Kind, ListMutation, Score, SetMutation, SortedSet};
@@ -23,9 +23,14 @@ pub(super) const MODULE: u8 = 7;
 const LIST_OF_ZIPLISTS: u8 = 14;
 const LIST_OF_LISTPACKS: u8 = 18;
 const VALKEY_EXPIRING_HASH: u8 = 22;
+const VALKEY_PATH_HASH: u8 = 23;
 const EXPIRING_HASH: u8 = 24;
 const EXPIRING_HASH_LISTPACK: u8 = 25;
-pub(super) const ARRAY: u8 = 28;
+const ARRAY: u8 = 28;
+const BITMAP: u8 = 33;
+const EXPIRING_SET_LISTPACK: u8 = 34;
+const EXPIRING_SET: u8 = 35;
+const RATE_LIMIT: u8 = 36;
 /// The types whose value is one container.
 const PACKED: [(u8, Kind, Container); 8] = [
     (9, Kind::Hash, Container::Zipmap),
@@ -46,13 +51,20 @@ pub(super) fn read(
     kind: u8,
     templates: &Templates,
 ) -> RdbResult<Option<Value>> {
+    let foreign = |kind| Err(RdbProblem::Foreign(kind));
     let collection = match kind {
         STRING => return input.string().map(|string| Some(Value::string(string))),
         UNTAGGED_MODULE => return Err(modules::unsupported(input.number()?)),
         MODULE => modules::read_document(input)?.into(),
         VALKEY_EXPIRING_HASH if input.is_valkey => read_hash(input, kind)?,
+        VALKEY_PATH_HASH if input.is_valkey => return foreign(ForeignType::PathHash),
         VALKEY_EXPIRING_HASH.. if input.is_valkey => return Err(input.unknown("type", kind)),
-        ARRAY => return Err(RdbProblem::Foreign(ForeignType::Array)),
+        ARRAY => return foreign(ForeignType::Array),
+        BITMAP..=RATE_LIMIT if !input.has_templates() => return Err(input.unknown("type", kind)),
+        BITMAP => return bitmap::read(input).map(|string| Some(Value::string(string))),
+        EXPIRING_SET_LISTPACK => read_packed_set(input)?,
+        EXPIRING_SET => return foreign(ForeignType::ExpiringSet { is_packed: false }),
+        RATE_LIMIT => return foreign(ForeignType::RateLimit),
         _ if templates::TYPES.contains(&kind) && input.has_templates() => {
             let mut hash = Hash::default();
             templates.read_hash(input, kind, |pair| add_field(&mut hash, pair, None))?;
@@ -90,6 +102,24 @@ fn read_elements(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Col
         }
     }
     Ok(collection)
+}
+
+/// Reads a set whose members can expire. It keeps this encoding after its last deadline is gone.
+fn read_packed_set(input: &mut RdbInput<'_, impl Read>) -> RdbResult<Collection> {
+    let _first_expiry = input.time()?;
+    let bytes = input.string()?;
+    let mut items = Container::Listpack.items(&bytes);
+
+    let mut set = Collection::new(Kind::Set);
+    while let Some(member) = items.next().transpose()? {
+        input.charge(0)?;
+        // 0 means never.
+        if items.next().transpose()?.as_deref() != Some(b"0") {
+            return Err(RdbProblem::Foreign(ForeignType::ExpiringSet { is_packed: true }));
+        }
+        add_element(&mut set, &member)?;
+    }
+    Ok(set)
 }
 
 fn read_hash(input: &mut RdbInput<'_, impl Read>, kind: u8) -> RdbResult<Collection> {

@@ -27,6 +27,7 @@ use sagedb_types::ring::hash::Checksum;
 use tempfile::NamedTempFile;
 
 use crate::convert::{Exporter, import};
+use crate::foreign::ForeignKeys;
 
 /// The most bytes that are written between two syncs.
 const SYNC_BYTES: usize = 4 * 1024 * 1024;
@@ -340,7 +341,11 @@ impl BackupInput {
 
     /// Verifies an RDB file, and converts it to a temporary backup. `progress` gets the number of
     /// keys so far.
-    pub fn convert(&self, progress: &mut dyn FnMut(u64)) -> anyhow::Result<Self> {
+    pub fn convert(
+        &self,
+        foreign_keys: ForeignKeys,
+        progress: &mut dyn FnMut(u64),
+    ) -> anyhow::Result<Self> {
         let mut copy = BufWriter::new(tempfile::tempfile()?);
         let format = BACKUP_FORMAT.to_owned();
 
@@ -367,7 +372,7 @@ impl BackupInput {
 
         let mut lines =
             Renderer::new(&header, |line| copy.write_all(line).context("a temporary file"))?;
-        import(self.open()?, ts, |key, item| {
+        import(self.open()?, ts, foreign_keys, |key, item| {
             progress(lines.keys);
             lines.add(key, item)
         })?;

@@ -299,6 +299,8 @@ pub enum Request {
         /// The id that the client gave the request.
         id: Option<RequestId>,
     },
+    /// Tells a replica without a claim that it has the URL of a ring's lost group. Since version 7.
+    Reserve,
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
@@ -340,7 +342,7 @@ impl Request {
 pub enum Response {
     /// To `Identify`, and to `IdentifyAgain` if the claim has changed.
     Identity(#[serde(with = "as_json")] Box<Identity>),
-    /// To `Adopt`, `Join` and `Replaced`, with the reason of a refusal.
+    /// To `Adopt`, `Join`, `Replaced` and `Reserve`, with the reason of a refusal.
     Accepted(Result<(), String>),
     /// To `Kv`.
     Kv(Result<KvReply, Error>),
@@ -523,6 +525,9 @@ pub struct Identity {
     /// Whether it has learned that its group was replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_replaced: bool,
+    /// Whether it knows that its group must serve no keys before it has a claim.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reserved: bool,
 }
 
 impl Identity {

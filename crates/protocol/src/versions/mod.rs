@@ -47,6 +47,8 @@ pub const NEWEST: u8 = 7;
 pub const ATOMIC_FLUSHES: u8 = 7;
 /// From this level on, a transaction keeps its pops for redelivery, and can begin with a trial.
 pub const ORDERED_PIPELINES: u8 = 7;
+/// The first level at which a group knows [`Request::Reserve`](crate::peer::Request::Reserve).
+pub const RESERVATIONS: u8 = 7;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

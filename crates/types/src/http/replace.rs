@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::clock::TimestampMs;
 use crate::ids::{ClusterId, GroupId};
 use crate::item::Version;
 use crate::key::Key;
@@ -108,6 +109,10 @@ pub struct ReplacePlan {
     pub replacements: Vec<NewShard>,
     /// The ids of the lost shards, including those that were replaced earlier.
     pub lost: Vec<GroupId>,
+    /// The lost shards that are fenced already, each with the time. Their later writes don't count.
+    #[serde(default)]
+    #[schema(value_type = Vec<Object>)]
+    pub fenced: Vec<(GroupId, TimestampMs)>,
     /// The share of the ring that no shard serves, from 0 to 1.
     pub share: f64,
     /// The keys that only the source can have.

@@ -23,6 +23,7 @@ use sagedb_users::{DEFAULT_USER, seed};
 
 use self::other_images::Start;
 use self::table::Translation;
+use crate::backend::SaveRules;
 use crate::cli::serve::node::NodeArgs;
 use crate::cli::serve::redis_files;
 use crate::server::{self, AccessOptions, ServerOptions};
@@ -101,6 +102,8 @@ impl RedisServerArgs {
         redis_files::check_volume(&node.replica.data, &translation.persistence)?;
 
         let file_name = take_file_name(&mut translation)?;
+        let save_rules = take_save_rules(&mut translation)?;
+        let stop_modes = translation.persistence.remove("shutdown-on-sigterm").unwrap_or_default();
         warn_of_differences(&translation);
         if is_protected && !has_password {
             tracing::warn!(
@@ -125,6 +128,8 @@ impl RedisServerArgs {
             clients_max: positive("maxclients").and_then(|max| usize::try_from(max).ok()),
             idle_timeout: positive("timeout").map(Duration::from_secs),
             parameters: translation.numbers,
+            save_rules: Some(save_rules),
+            saves_at_stop: !stop_modes.to_ascii_lowercase().contains("nosave"),
             ..node.options()?
         };
         options.save_path = options.save_path.map(|path| path.with_file_name(file_name));
@@ -145,7 +150,18 @@ impl RedisServerArgs {
     }
 }
 
-/// The value of `dbfilename`, which is the only directive about persistence that has an effect.
+/// The rules of `save`. An empty `save` stays among the needless directives, because it doesn't
+/// keep writes off the disk.
+fn take_save_rules(translation: &mut Translation) -> anyhow::Result<SaveRules> {
+    let text = translation.persistence.get("save").map_or(SaveRules::REDIS_DEFAULT, String::as_str);
+    let rules: SaveRules = text.parse().map_err(|reason| anyhow!("--save: {reason}"))?;
+    if !rules.is_empty() {
+        translation.persistence.remove("save");
+    }
+    Ok(rules)
+}
+
+/// The value of `dbfilename`.
 fn take_file_name(translation: &mut Translation) -> anyhow::Result<String> {
     let given = translation.persistence.remove("dbfilename").filter(|name| !name.is_empty());
     let name = given.unwrap_or_else(|| redis_files::RDB_NAME.into());

@@ -52,6 +52,7 @@ const TABLE: &[(&str, Meaning)] = &[
     ("rename-command", Refused("deny the command in a `user` line instead, as with -flushall")),
     ("unixsocket", Refused("SageDB has no Unix socket, so connect over TCP")),
     ("save dbfilename rdb* stop-writes-on-bgsave-error *append* *aof-*", Persistence),
+    ("shutdown-on-sigterm", Persistence),
     ("backupdirname backup-sealed-ttl", Persistence),
     // Encodings, memory and threads.
     ("hash-*-template-*", Tuning),
@@ -132,10 +133,17 @@ pub(super) fn translate(directives: Vec<Directive>) -> anyhow::Result<Translatio
     // The last directive of a name counts, so a flag overrides the file. But the form of each is
     // checked, because its line may have swallowed the next one.
     let mut refused = Vec::new();
-    let mut last = BTreeMap::new();
-    for (at, directive) in directives.into_iter().enumerate() {
+    let mut last: BTreeMap<_, (Meaning, Vec<String>)> = BTreeMap::new();
+    for (at, mut directive) in directives.into_iter().enumerate() {
         match check_form(&directive) {
             Ok(meaning) => {
+                // As in Redis, `save` adds to the earlier rules, unless it is empty.
+                if directive.name == "save"
+                    && directive.values.iter().any(|value| !value.trim().is_empty())
+                    && let Some((_, earlier)) = last.remove(&(directive.name.clone(), None))
+                {
+                    directive.values.splice(..0, earlier);
+                }
                 let occurrence = REPEATABLE.contains(&&*directive.name).then_some(at);
                 last.insert((directive.name, occurrence), (meaning, directive.values));
             }

@@ -24,7 +24,7 @@ use sagedb_protocol::moves::replacement::{
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::replace::{KeyRanges, NewShard, ReplaceBody, ReplacePlan, ReplaceRequest};
-use sagedb_types::ids::Index;
+use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::ring::ranges::difference;
 
 use crate::coordinator::dispatch::Dispatcher;
@@ -74,6 +74,11 @@ async fn plan(
     }
 
     let prepared = findings.iter().flat_map(|found| &found.prepared).map(|open| open.txn);
+    let fenced_since = |group: &GroupId| {
+        let records = findings.iter().map(|found| &found.replacements);
+        let fences = records.filter(|record| record.fenced.contains(group));
+        Some((*group, fences.map(|record| record.fenced_at).min()?))
+    };
     let new_shard =
         |(name, urls): &(String, Vec<String>)| NewShard { name: name.clone(), urls: urls.clone() };
     let partitioner = groups.topology.partitioner.clone();
@@ -83,6 +88,7 @@ async fn plan(
         cluster: groups.topology.cluster,
         replacements: groups.named.iter().map(new_shard).collect(),
         lost: groups.lost.iter().copied().collect(),
+        fenced: groups.lost.iter().filter_map(fenced_since).collect(),
         share: share(&lost),
         in_doubt: prepared.filter(|txn| groups.lost.contains(&txn.decides)).collect(),
         finalizes: false,

@@ -19,8 +19,9 @@ const PUSHES: &[&str] = &["geoadd", "lpush", "rpush", "zadd"];
 #[rustfmt::skip]
 const MAY_SERVE: &[&str] = &[
     "blmove", "brpoplpush", "copy", "georadius", "georadiusbymember", "geosearchstore", "lmove",
-    "move", "rename", "renamenx", "restore", "rpoplpush", "sort", "xadd", "xgroup", "xsetid",
-    "zdiffstore", "zincrby", "zinterstore", "zrangestore", "zunionstore",
+    "lmovem", "move", "rename", "renamenx", "restore", "rpoplpush", "sort", "xadd", "xgroup",
+    "xsetid", "zdiffstore", "zincrby", "zinterstore", "zmove", "zmovemember", "zrangestore",
+    "zunionstore",
 ];
 
 /// The position of a unit in its transaction.

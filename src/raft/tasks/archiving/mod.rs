@@ -89,7 +89,7 @@ pub(crate) async fn run(replica: Replica, options: ArchiveOptions) {
 /// once it has the keys, so that no restore point lacks them.
 fn is_archived(replica: &Replica) -> bool {
     replica.state.read(|state| state.confirmed && !state.replacements.is_restoring)
-        && !replica.is_replaced.load(Relaxed)
+        && !replica.standing.is_replaced.load(Relaxed)
 }
 
 /// Archives until an error occurs. Returns `None` when this replica stops or no longer leads.

@@ -122,6 +122,12 @@ impl Pause {
         });
     }
 
+    /// Holds all further writes, because the node stops, and waits for those in flight.
+    pub(in crate::resp) async fn end_writes(&self) {
+        self.begin(PauseMode::Write, TIMEOUT_MAX);
+        self.wait_for_writes().await;
+    }
+
     /// Waits until no write is in flight, or the pause is over.
     async fn wait_for_writes(&self) {
         tokio::select! {

@@ -4,11 +4,12 @@
 //! Both are a backup of all keys, converted as by `sage backup out.rdb`. A job must never succeed
 //! with stale data. So a file that is not this node's last save doesn't keep the name, and a
 //! cluster of several nodes refuses to save: a load balancer would send `BGSAVE` to one node, and
-//! `LASTSAVE` to another.
+//! `LASTSAVE` to another. A job may also just copy the file, so [`schedule`] renews it.
 
 mod calls;
 mod export;
 mod file;
+mod schedule;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,16 +30,12 @@ use tokio::time::sleep;
 pub(super) use self::calls::FileRequest;
 pub(in crate::resp) use self::export::Export;
 use self::file::SaveFile;
-use crate::backend::Options;
+use crate::backend::{Options, SaveRules};
 use crate::resp::RespServer;
 use crate::store::threads::on_thread;
 
 /// A save leaves this much more space than the replicas need, for what they log meanwhile.
 const SPARE_BYTES: u64 = 2 * WAL_SEGMENT_BYTES_DEFAULT;
-/// How often a node that is starting checks whether it serves.
-const START_POLL: Duration = Duration::from_millis(50);
-/// How often a single node checks whether others have joined it.
-const GROWTH_POLL: Duration = Duration::from_secs(1);
 
 /// The saves of one node.
 pub(in crate::resp) struct Saves {
@@ -46,6 +43,8 @@ pub(in crate::resp) struct Saves {
     /// Held while the files change.
     lock: tokio::sync::Mutex<()>,
     status: Mutex<SaveStatus>,
+    /// See [`Options::save_rules`]. `CONFIG SET` can change them.
+    rules: Option<Mutex<SaveRules>>,
 }
 
 /// What `LASTSAVE` and `INFO` report.
@@ -60,14 +59,23 @@ pub(in crate::resp) struct SaveStatus {
     pub(in crate::resp) count: u64,
     /// How long the last one took.
     pub(in crate::resp) last_duration: Option<Duration>,
+    /// Whether this node has written a file, also before its last start.
+    has_file: bool,
+    /// The node's count of changes when the file was begun; 0 if that was before its last start.
+    saved_changes: u64,
 }
 
 impl Saves {
-    pub(in crate::resp) fn new(path: PathBuf) -> Arc<Self> {
+    pub(in crate::resp) fn new(path: PathBuf, rules: Option<SaveRules>) -> Arc<Self> {
         let file = SaveFile::new(path);
-        let last_save = file.saved_at().unwrap_or_else(|| SystemClock.now_ms() / 1000);
-        let status = Mutex::new(SaveStatus { last_save, ..SaveStatus::default() });
-        Arc::new(Self { file, lock: tokio::sync::Mutex::default(), status })
+        let saved_at = file.saved_at();
+        let status = Mutex::new(SaveStatus {
+            last_save: saved_at.unwrap_or_else(|| SystemClock.now_ms() / 1000),
+            has_file: saved_at.is_some(),
+            ..SaveStatus::default()
+        });
+        let rules = rules.map(Mutex::new);
+        Arc::new(Self { file, lock: tokio::sync::Mutex::default(), status, rules })
     }
 
     pub(in crate::resp) fn path(&self) -> &Path {
@@ -115,7 +123,29 @@ impl Saves {
         }
     }
 
-    fn record_end(&self, result: &anyhow::Result<u64>, took: Duration) {
+    /// Marks a save as in progress. Returns `false` if another one is.
+    fn try_begin(&self) -> bool {
+        !std::mem::replace(&mut self.status.lock().is_in_progress, true)
+    }
+
+    /// Makes the save that [`Saves::try_begin`] has admitted.
+    async fn save(
+        &self,
+        server: &RespServer,
+        user: Option<&User>,
+        deadline: Deadline,
+    ) -> anyhow::Result<()> {
+        let started = host::now();
+        let changes = (server.options.statistics)().changes;
+        let result = match Export::start(server, user, deadline).await {
+            Ok(export) => self.write(export, &server.options).await,
+            Err(error) => Err(error.into()),
+        };
+        self.record_end(&result, changes, started.elapsed());
+        result.map(drop)
+    }
+
+    fn record_end(&self, result: &anyhow::Result<u64>, changes: u64, took: Duration) {
         let path = self.path().display();
         let mut status = self.status.lock();
         status.is_in_progress = false;
@@ -125,6 +155,8 @@ impl Saves {
         match result {
             Ok(saved_at) => {
                 status.last_save = *saved_at;
+                status.has_file = true;
+                status.saved_changes = changes;
                 status.count += 1;
                 tracing::info!(%path, ?took, "saved the keys, without users and search indexes");
             }
@@ -144,6 +176,11 @@ impl RespServer {
         })
     }
 
+    /// The rules by which this node renews its file, if it has any to configure.
+    pub(in crate::resp) fn save_rules(&self) -> Option<&Mutex<SaveRules>> {
+        self.saves().ok()?.rules.as_ref()
+    }
+
     /// Starts a save, which has all writes that were acknowledged so far. It goes on if the client
     /// leaves.
     pub(in crate::resp) fn start_save(
@@ -152,36 +189,11 @@ impl RespServer {
         deadline: Deadline,
     ) -> Result<JoinHandle<anyhow::Result<()>>, CommandError> {
         let saves = Arc::clone(self.saves()?);
-        if std::mem::replace(&mut saves.status.lock().is_in_progress, true) {
+        if !saves.try_begin() {
             return Err(CommandError::error("Background save already in progress"));
         }
 
         let server = Arc::clone(self);
-        Ok(runtime::spawn(async move {
-            let started = host::now();
-            let result = match Export::start(&server, user.as_deref(), deadline).await {
-                Ok(export) => saves.write(export, &server.options).await,
-                Err(error) => Err(error.into()),
-            };
-            saves.record_end(&result, started.elapsed());
-            result.map(drop)
-        }))
-    }
-
-    /// Makes sure that no stale file has the name of a save: one that others have left, and the
-    /// node's own once the cluster has several nodes.
-    pub(in crate::resp) async fn clean_save_files(&self) {
-        let Some(saves) = &self.node.saves else { return };
-
-        // Only a node that serves is sure to own its directory.
-        while self.is_loading() {
-            sleep(START_POLL).await;
-        }
-        saves.clean(SaveFile::rename_foreign).await;
-
-        while self.saves().is_ok() {
-            sleep(GROWTH_POLL).await;
-        }
-        saves.clean(|file| file.rename("is no longer renewed, because nodes have joined")).await;
+        Ok(runtime::spawn(async move { saves.save(&server, user.as_deref(), deadline).await }))
     }
 }

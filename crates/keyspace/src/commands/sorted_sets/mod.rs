@@ -2,6 +2,7 @@
 
 mod algebra;
 mod members;
+mod moves;
 mod ranges;
 
 use std::collections::BTreeMap;
@@ -50,6 +51,8 @@ pub(super) const COMMANDS: &[Command] = &[
         algebra::store(db, args, ZsetOp::Inter)
     }),
     Command::read("zlexcount", 4, Keys::FIRST, |db, args| ranges::count(db, args, By::Lex)),
+    Command::grow("zmove", -4, Keys::TWO, moves::zmove),
+    Command::grow("zmovemember", -6, Keys::TWO, moves::zmovemember),
     Command::write("zmpop", -4, Keys::NUMBERED, |db, args| MultiPop::parse(args)?.run(db, args)),
     Command::read("zmscore", -3, Keys::FIRST, |db, args| {
         let set = db.get(&args.key()?)?;

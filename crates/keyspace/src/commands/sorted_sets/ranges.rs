@@ -275,7 +275,12 @@ pub(super) fn store(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
 }
 
 /// Parses `min max`, and returns the ranks in that range.
-fn ranks(db: &Keyspace<'_>, key: &Key, args: &mut Args<'_>, by: By) -> Result<ops::Range<usize>> {
+pub(super) fn ranks(
+    db: &Keyspace<'_>,
+    key: &Key,
+    args: &mut Args<'_>,
+    by: By,
+) -> Result<ops::Range<usize>> {
     let range = Range::parse(by, args.bytes()?, args.bytes()?)?;
     db.get(key)?.map_or(Ok(0..0), |set| range.resolve(db, set, Direction::Ascending))
 }
