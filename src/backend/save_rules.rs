@@ -37,6 +37,9 @@ impl FromStr for SaveRules {
         let numbers = text.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>();
         let numbers = numbers.map_err(|_| INVALID)?;
         let (pairs, []) = numbers.as_chunks() else { return Err(INVALID) };
+        if pairs.iter().any(|[seconds, _]| *seconds == 0) {
+            return Err("the seconds of a rule must be at least 1");
+        }
         Ok(Self(pairs.iter().map(|&[seconds, changes]| SaveRule { seconds, changes }).collect()))
     }
 }

@@ -77,7 +77,8 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
 
     // Each result is rendered as it comes, so that no more than the response is held.
     let response = api.options.responses.begin();
-    let mut results = Results::new(encoding, form != Form::Command, Arc::clone(&response));
+    let is_array = form != Form::Command;
+    let mut results = Results::new(encoding, is_array, Arc::clone(&response), &api.options);
     let mut failure = None;
     let mut render = |result| {
         failure = results.push(result).err();

@@ -7,12 +7,13 @@ use base64::display::Base64Display;
 use base64::prelude::BASE64_STANDARD;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Reply, show_double};
+use sagedb_base::limits::memory_share;
 use sagedb_protocol::redis::UnitResult;
 use serde::ser::{self, Serialize, SerializeMap, Serializer};
 
-use crate::backend::ResponseMemory;
+use crate::backend::{Options, ResponseMemory};
 
-/// The most bytes of a response. The largest value fits in base64.
+/// The most bytes of a response on any node. The largest value fits in base64.
 const RESPONSE_BYTES_MAX: usize = 96 * 1024 * 1024;
 /// A result of this many bytes is sent even if the response is full. So a large reply doesn't take
 /// the `OK` of a later write with it.
@@ -20,7 +21,8 @@ const SHORT_RESULT_BYTES: usize = 256;
 /// An error that doesn't fit is cut to this many characters. In JSON, each takes up to six bytes.
 const SHORT_ERROR_CHARS: usize = 40;
 
-const TOO_LARGE: &str = "the response would exceed 96 MiB; read less at a time";
+const TOO_LARGE: &str =
+    "the response would exceed 96 MiB, or a quarter of --max-memory; read less at a time";
 const NOT_TEXT: &str = "it is not UTF-8; send the header Upstash-Encoding: base64";
 
 /// How the strings of replies are written.
@@ -56,13 +58,23 @@ pub(super) struct Results {
     is_array: bool,
     /// Counts the capacity of `json`.
     memory: Arc<ResponseMemory>,
+    /// Beyond this length of `json`, only short results are added.
+    limit_bytes: usize,
 }
 
 impl Results {
     /// The body is an array of results if it `is_array`, and else one result.
-    pub(super) fn new(encoding: Encoding, is_array: bool, memory: Arc<ResponseMemory>) -> Self {
+    pub(super) fn new(
+        encoding: Encoding,
+        is_array: bool,
+        memory: Arc<ResponseMemory>,
+        options: &Options,
+    ) -> Self {
+        let largest_value = options.max_value_bytes / 2 * 3;
+        let limit_bytes =
+            memory_share(options.max_memory, 4, RESPONSE_BYTES_MAX).max(largest_value);
         let json = if is_array { b"[".to_vec() } else { Vec::new() };
-        Self { json, encoding, is_array, memory }
+        Self { json, encoding, is_array, memory, limit_bytes }
     }
 
     /// Appends `{"result":…}`, or else `{"error":…}`, which is also returned.
@@ -110,11 +122,12 @@ impl Results {
         Err(refusal)
     }
 
-    /// Makes space for more bytes. The body grows only by half, because it can be large.
+    /// Makes space for more bytes. The body grows by half, but not far beyond its limit.
     fn reserve(&mut self, bytes: usize) {
         let json = &mut self.json;
         if json.capacity() - json.len() < bytes {
-            json.reserve_exact(bytes + SHORT_RESULT_BYTES.max(json.len() / 2));
+            let spare = (json.len() / 2).min(self.limit_bytes.saturating_sub(json.len() + bytes));
+            json.reserve_exact(bytes + spare.max(SHORT_RESULT_BYTES + json.len() / 64));
         }
     }
 
@@ -144,7 +157,7 @@ struct Bounded<'a> {
 impl Write for Bounded<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let end = self.results.json.len() + bytes.len();
-        if end > RESPONSE_BYTES_MAX.max(self.start + SHORT_RESULT_BYTES) {
+        if end > self.results.limit_bytes.max(self.start + SHORT_RESULT_BYTES) {
             self.refusal = TOO_LARGE;
             return Err(io::ErrorKind::StorageFull.into());
         }
