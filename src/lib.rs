@@ -16,8 +16,8 @@
 //! 6. When a majority has the entry on disk, [`store::apply`] applies the effects to the map, and
 //!    the leader replies.
 //!
-//! A `GET` takes steps 1 to 3. Then the leader checks its lease, and reads its map. Nothing is
-//! logged. Only a leader without a lease asks its followers first (`ReadIndex`).
+//! A `GET` takes steps 1 to 3. Then a quorum confirms that the leader still leads, and it reads its
+//! map. Nothing is logged.
 //!
 //! `docs/architecture.md` lists the layers of modules, and `tests/tidy.rs` checks them.
 //! [`sagedb_base::planted`] contains bugs that can be switched on to test the tests, and `sim` runs

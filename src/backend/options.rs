@@ -28,6 +28,8 @@ pub struct Options {
     pub max_value_bytes: usize,
     /// The memory limit of the process, in bytes.
     pub max_memory: Option<u64>,
+    /// Whether the process may answer from a cache while its lease lasts (`--lease-reads`).
+    pub lease_reads: bool,
     /// Ends all watches.
     pub stopping: CancellationToken,
     /// What the server around the router measures.
@@ -113,6 +115,7 @@ impl Default for Options {
         Self {
             max_value_bytes: VALUE_BYTES_DEFAULT,
             max_memory: None,
+            lease_reads: false,
             stopping: CancellationToken::new(),
             server: Arc::new(()),
             base: String::new(),

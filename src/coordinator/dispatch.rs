@@ -305,6 +305,12 @@ impl Dispatcher {
             id: logs::current_request(),
             is_first,
         });
+
+        // All commands of the request have arrived by now, so this node's vote can confirm them.
+        let request = request.vouched_by(|| {
+            let replica = self.connections.replica(group.id)?;
+            (call.kind() == RequestKind::LeaderRead).then(|| replica.vouch())?
+        });
         let target =
             if is_urgent(&request) { group.proposal_target(member) } else { group.target(member) };
 

@@ -17,8 +17,8 @@
 //! 2. A [`Batch`] applies only to the state that it was computed on. Otherwise it is rejected, and
 //!    its jobs are executed again.
 //! 3. No reply reaches a client before the tip that it has seen is applied, and known to have been
-//!    current: by a later batch, or by the leader's lease. Only the coordinator of a transaction
-//!    sees provisional replies.
+//!    current: by a later batch, or as for a read. Only the coordinator of a transaction sees
+//!    provisional replies.
 //! 4. Every retry consumes its id, even without effects. Otherwise the delayed first attempt of a
 //!    pop that has returned nil could take an element that no client receives.
 //! 5. Readers never see the tip. They run on the applied state ([`read`]).

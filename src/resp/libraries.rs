@@ -3,7 +3,8 @@
 //!
 //! A node caches them under a [`LEASE`] that starts when it begins to read the key. A change that
 //! replaces or removes a library replies only after that time, so no later call finds the old code.
-//! Any other change may build on such a change of another client, and then waits for it, too.
+//! Any other change may build on such a change of another client, and then waits for it, too. A
+//! lease needs a clock, so without `--lease-reads`, each batch of calls also confirms the cache.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,6 +23,7 @@ use sagedb_types::error::{Decline, Error};
 use sagedb_types::host;
 use sagedb_types::item::Version;
 use sagedb_types::kv::consistency::Consistency;
+use sagedb_types::kv::txn::{Compare, Predicate, Txn, TxnOutcome};
 use sagedb_types::kv::write::{Condition, KeyWrite};
 use sagedb_types::value::Value;
 use tokio::sync::Mutex;
@@ -149,8 +151,7 @@ impl Catalog {
 }
 
 impl Libraries {
-    /// The libraries, from a read that began after `since`. Without `since`, a cached copy is
-    /// enough while its lease lasts.
+    /// The libraries, from a read whose lease lasts, and that began after any `since`.
     pub(super) async fn current(
         &self,
         kv: &Coordinator,
@@ -233,18 +234,20 @@ impl Libraries {
         let busy = |_| Error::unavailable("the functions could not be read in time");
         let mut cached = within(deadline.hard(), pin!(self.cached.lock())).await.map_err(busy)?;
 
-        let is_fresh = match (cached.read_at, since) {
-            (Some(read_at), Some(since)) => read_at > since,
-            (Some(read_at), None) => called < read_at + LEASE,
-            (None, _) => false,
-        };
-        if is_fresh {
+        if cached.read_at.is_some_and(|at| called < at + LEASE && Some(at) > since) {
             return Ok(cached.clone());
         }
 
         // The lease starts before the read, because the key may change while the reply is on its
         // way.
         let read_at = host::now();
+        if let Some(version) = cached.version
+            && has_version(kv, version, deadline).await?
+        {
+            cached.read_at = Some(read_at);
+            return Ok(cached.clone());
+        }
+
         let read =
             kv.get(&Get::new(names::functions(), Consistency::Linearizable), deadline).await?;
         let version = read.item.as_ref().map(|item| item.version);
@@ -284,6 +287,18 @@ impl Libraries {
         cached.read_at = Some(read_at);
         Ok(cached.clone())
     }
+}
+
+/// Whether the stored libraries have this version. That transfers none of their code.
+async fn has_version(
+    kv: &Coordinator,
+    version: Version,
+    deadline: Deadline,
+) -> Result<bool, Error> {
+    let compare = Compare { key: names::functions(), predicate: Predicate::Version(version) };
+    let txn = Txn::Atomic { compare: vec![compare], then: Vec::new(), otherwise: Vec::new() };
+    let compared = kv.write(&txn.into(), deadline).await?.typed::<Arc<TxnOutcome>>()?;
+    Ok(compared.output.succeeded)
 }
 
 fn check_size(bytes: usize) -> Result<(), CommandError> {

@@ -19,8 +19,8 @@
 //!
 //! 1. `HSET doc:1 color red` is applied. The map marks `doc:1` as
 //!    [dirty](crate::store::map::indexing), and the client gets its reply.
-//! 2. `FT.SEARCH docs @color:{red}` reaches the leader of each group, which confirms its lease and
-//!    freezes its state. That state includes the indexes and the dirty keys.
+//! 2. `FT.SEARCH docs @color:{red}` reaches the leader of each group, which confirms that it leads
+//!    and freezes its state. That state includes the indexes and the dirty keys.
 //! 3. The leader ignores what the index says about `doc:1`, and evaluates the query on the item.
 //! 4. The indexer updates the index, and clears the mark. That makes later searches cheaper, and
 //!    changes no result.

@@ -460,6 +460,7 @@ fn api_options(options: &ServerOptions, traffic: &Traffic) -> backend::Options {
         watches: WATCHES.clone(),
         max_value_bytes: options.max_value_bytes,
         max_memory,
+        lease_reads: options.replicas.first().is_some_and(|replica| replica.lease_reads),
         received: backend::Pool::for_requests(max_memory, options.max_value_bytes),
         responses: backend::ResponseBudget::within(max_memory),
         unsent: traffic.unsent.clone(),

@@ -15,7 +15,7 @@ use sagedb_base::knobs;
 use sagedb_types::key::Key;
 use sagedb_types::kv::eviction::MemoryPolicy;
 
-use crate::sim::net::ZONES;
+use crate::sim::net::{HostAddr, ZONES};
 
 const KIB: usize = 1024;
 const MEMORY_POLICIES: [MemoryPolicy; 6] = [
@@ -51,9 +51,29 @@ pub(in crate::sim) struct SimConfig {
     /// The round-trip times between the zones, in milliseconds.
     pub(in crate::sim) distances: [u64; ZONES],
     pub(in crate::sim) knobs: TinyKnobs,
+    pub(in crate::sim) leases: Leases,
     /// Whether the run has only planned events: handovers, graceful restarts and moves. Nothing
     /// then excuses a lost reply or element.
     pub(in crate::sim) is_planned: bool,
+}
+
+/// The replicas that have `--lease-reads`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::sim) enum Leases {
+    #[default]
+    Nowhere,
+    EveryOther,
+    Everywhere,
+}
+
+impl Leases {
+    pub(in crate::sim) fn are_used_at(self, addr: HostAddr) -> bool {
+        match self {
+            Self::Nowhere => false,
+            Self::EveryOther => addr.is_multiple_of(2),
+            Self::Everywhere => true,
+        }
+    }
 }
 
 /// For each of [`knobs::ALL`], its value if the run has made it tiny.
@@ -94,13 +114,23 @@ impl SimConfig {
         let farthest = DISTANCES_MS_MAX[rng.random_range(0..DISTANCES_MS_MAX.len())];
         let distances = [(); ZONES].map(|()| rng.random_range(farthest / 2..=farthest));
         let knobs = TinyKnobs::draw(rng);
+        let leases = [Leases::Nowhere, Leases::EveryOther, Leases::Everywhere];
+        let leases = leases[rng.random_range(0..leases.len())];
         if rng.random_ratio(1, PLANNED_RUNS_ONE_IN) {
-            return Self { min_free_disk, distances, knobs, is_planned: true, ..Self::default() };
+            return Self {
+                min_free_disk,
+                distances,
+                knobs,
+                leases,
+                is_planned: true,
+                ..Self::default()
+            };
         }
 
         Self {
             distances,
             knobs,
+            leases,
             is_planned: false,
             max_memory,
             memory_policy: max_memory.map_or(MemoryPolicy::Noeviction, |_| policy),

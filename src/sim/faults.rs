@@ -31,6 +31,8 @@ enum FaultKind {
     /// A follower is paused, and then its leader. The follower continues first, and reads messages
     /// that have waited.
     PauseBoth,
+    /// A leader is paused together with its clock.
+    FreezeLeader,
     Isolate,
     /// The node can either send or receive.
     IsolateOneWay,
@@ -71,7 +73,7 @@ enum FaultKind {
     PlannedHandOver,
 }
 
-const KINDS: [FaultKind; 28] = [
+const KINDS: [FaultKind; 29] = [
     FaultKind::Kill,
     FaultKind::KillAll,
     FaultKind::Stop,
@@ -80,6 +82,7 @@ const KINDS: [FaultKind; 28] = [
     FaultKind::PowerLossAtStep,
     FaultKind::Pause,
     FaultKind::PauseBoth,
+    FaultKind::FreezeLeader,
     FaultKind::Isolate,
     FaultKind::IsolateOneWay,
     FaultKind::CutOffLeader,
@@ -104,8 +107,13 @@ const KINDS: [FaultKind; 28] = [
 
 /// Some runs have only these faults. Under all of them, a group is seldom healthy enough to elect a
 /// leader while the old one still has its lease.
-const FAILOVER_KINDS: [FaultKind; 4] =
-    [FaultKind::FirewallLeader, FaultKind::HandOver, FaultKind::Skew, FaultKind::HealNetwork];
+const FAILOVER_KINDS: [FaultKind; 5] = [
+    FaultKind::FirewallLeader,
+    FaultKind::FreezeLeader,
+    FaultKind::HandOver,
+    FaultKind::Skew,
+    FaultKind::HealNetwork,
+];
 const FAILOVER_RUNS_ONE_IN: u32 = 8;
 /// One of this many runs has no faults of clocks, so that the groups' times must be right.
 const RIGHT_CLOCKS_ONE_IN: u32 = 4;
@@ -171,7 +179,9 @@ impl Faults {
             mix.extend(std::iter::repeat_n(kind, weight));
         }
         if rng.random_ratio(1, RIGHT_CLOCKS_ONE_IN) {
-            mix.retain(|kind| !matches!(kind, FaultKind::Skew | FaultKind::ClockStep));
+            mix.retain(|kind| {
+                !matches!(kind, FaultKind::Skew | FaultKind::ClockStep | FaultKind::FreezeLeader)
+            });
         }
         mix.push(FaultKind::HealNetwork);
 
@@ -265,6 +275,12 @@ impl Faults {
             FaultKind::PowerLossAtStep => nodes[at].end_after(self.rng.random_range(0..30)),
             FaultKind::Pause => self.pause(now, &mut nodes[at]),
             FaultKind::PauseBoth => self.pause_both(at, now, nodes),
+            FaultKind::FreezeLeader => {
+                if let Some(leader) = leader_of(nodes[at].group(), nodes).map(|node| node.addr) {
+                    self.pause(now, &mut nodes[leader]);
+                    nodes[leader].freeze();
+                }
+            }
             FaultKind::Isolate => {
                 for other in others {
                     net.block(at, other, true);

@@ -62,6 +62,8 @@ struct Process {
     handles: Arc<Mutex<Handles>>,
     stop: CancellationToken,
     paused: Option<f64>,
+    /// Whether the steady clock of its machine stands still during the pause.
+    is_frozen: bool,
     /// Whether its disk has had a limit at any time.
     had_disk_limit: bool,
 }
@@ -222,16 +224,26 @@ impl SimNode {
         }
 
         let had_disk_limit = self.disk_bytes.is_some();
-        self.process =
-            Some(Process { steps, disk, off, handles, stop, paused: None, had_disk_limit });
+        self.process = Some(Process {
+            steps,
+            disk,
+            off,
+            handles,
+            stop,
+            paused: None,
+            is_frozen: false,
+            had_disk_limit,
+        });
     }
 
     /// Advances the machine by one millisecond. Returns how the process ended, if it did.
     pub(in crate::sim) fn step(&mut self) -> Option<ProcessExit> {
-        self.wall.advance(self.rate);
+        let is_frozen = self.process.as_ref().is_some_and(|process| process.is_frozen);
+        let rate = if is_frozen { 0.0 } else { self.rate };
+        self.wall.advance(rate);
         let process = self.process.as_mut()?;
         if let Some(paused) = &mut process.paused {
-            *paused += self.rate;
+            *paused += rate;
             return None;
         }
 
@@ -348,11 +360,21 @@ impl SimNode {
         }
     }
 
-    /// Continues the process. Its clock has advanced meanwhile.
+    /// Stops the clock of a paused process, as a hypervisor can. That breaks a lease, so a
+    /// replica with `--lease-reads` keeps its clock.
+    pub(in crate::sim) fn freeze(&mut self) {
+        if let Some(process) = &mut self.process {
+            process.is_frozen =
+                process.paused.is_some() && !self.config.leases.are_used_at(self.addr);
+        }
+    }
+
+    /// Continues the process. Its clock has advanced meanwhile, unless it was frozen.
     pub(in crate::sim) fn resume(&mut self) {
         if let Some(process) = &mut self.process
             && let Some(paused) = process.paused.take()
         {
+            process.is_frozen = false;
             process.steps.skip(paused);
         }
     }
@@ -398,6 +420,7 @@ impl SimNode {
     pub(in crate::sim) fn wake(&mut self) {
         if let Some(process) = &mut self.process {
             process.paused = None;
+            process.is_frozen = false;
         }
     }
 
@@ -490,6 +513,7 @@ fn options(addr: HostAddr, group: usize, peers: Vec<String>, config: &SimConfig)
         memory_policy: Some(config.memory_policy),
         min_free_disk: config.min_free_disk as u64,
         scrub_interval: Duration::ZERO,
+        lease_reads: config.leases.are_used_at(addr),
         ..ReplicaOptions::default()
     }
 }

@@ -1,6 +1,9 @@
-//! Reads that need no other replica: under the leader's lease, and at a follower after `READONLY`.
+//! What a read needs from other replicas: a confirmation by default, and nothing under the leader's
+//! lease, or at a follower after `READONLY`.
 //!
 //! A busy machine can lose a lease at any time, so these tests wait for an attempt that had one.
+
+use std::time::Duration;
 
 use redis::{Commands, cmd};
 use rustix::process::Signal;
@@ -9,7 +12,8 @@ use sagedb_types::http::{ReplicaStatus, Role};
 use crate::cluster::nodes::nodes;
 use crate::common::metrics::Metrics;
 use crate::common::node::{Node, status};
-use crate::common::until::until;
+use crate::common::resp::connect;
+use crate::common::until::{TIMEOUT, until};
 use crate::common::world::{World, redis};
 use crate::redis::connections::Raw;
 
@@ -21,6 +25,12 @@ fn replica(node: &Node) -> String {
 
 async fn status_of(world: &World, node: &Node) -> ReplicaStatus {
     status(&world.http.client, &replica(node)).await.expect("a status")
+}
+
+/// The number of requests that a node's replica has answered.
+async fn requests_of(world: &World, node: &Node) -> f64 {
+    let name = "sage_replica_request_duration_seconds_count";
+    Metrics::of(&world.http, &replica(node)).await.value(name).expect("the metric")
 }
 
 /// Three nodes with the key `k`. The first one leads.
@@ -36,9 +46,72 @@ async fn leader_first(world: &mut World, flags: &[&str]) -> Vec<Node> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_reads_without_its_followers_only_while_its_lease_lasts() {
+async fn by_default_a_leader_never_reads_without_its_followers() {
     let mut world = World::new();
     let mut group = world.start_group("group", 3, &STABLE).await;
+    let leader = group.leader().await;
+    let url = group.url(leader).to_owned();
+
+    // A leader whose clock was frozen is in this state: its lease seems new, but it is on its own.
+    for _ in 0..5 {
+        group.others(leader).into_iter().for_each(|at| group.signal(at, Signal::CONT));
+        world.http.put(&url, "k", "committed").await.expect(200);
+        group.others(leader).into_iter().for_each(|at| group.signal(at, Signal::STOP));
+        world.http.get(&url, "k&timeout=100ms").await.expect(503);
+    }
+
+    group.signal(group.others(leader)[0], Signal::CONT);
+    assert_eq!(world.http.get(&url, "k").await.expect(200).json()["value"], "committed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+async fn a_leader_without_its_followers_answers_no_redis_command_from_its_own_state() {
+    let mut world = World::new();
+    let mut nodes = leader_first(&mut world, &[]).await;
+    let url = nodes[0].url.clone();
+    let mut signal = |signal| {
+        for node in &mut nodes[1..] {
+            node.process.as_mut().expect("it runs").signal(signal);
+        }
+    };
+
+    for (command, reply) in [("STRLEN k", ":1"), ("LPOP empty", "nil")] {
+        let mut client = connect(&url);
+        assert_eq!(client.call(command), reply);
+        signal(Signal::STOP);
+        client.send(command);
+        client.socket().set_read_timeout(Some(Duration::from_millis(300))).expect("a timeout");
+        assert!(client.socket().peek(&mut [0]).is_err(), "{command} was answered");
+        signal(Signal::CONT);
+        client.socket().set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        assert_eq!(client.next(), reply);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+async fn each_call_of_a_function_confirms_its_code() {
+    const CALLS: u32 = 50;
+    let mut world = World::new();
+    let nodes = leader_first(&mut world, &[]).await;
+    let mut client = redis(&nodes[1].url);
+    let library = "#!lua name=l\nredis.register_function('f', function() return 1 end)";
+    cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut client).expect("loaded");
+
+    let before = requests_of(&world, &nodes[0]).await;
+    for _ in 0..CALLS {
+        assert_eq!(cmd("FCALL").arg("f").arg(0).query(&mut client), Ok(1));
+    }
+    let requests = requests_of(&world, &nodes[0]).await - before;
+    assert!(requests >= f64::from(2 * CALLS), "{requests} requests");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_lease_reads_a_leader_reads_alone_only_while_its_lease_lasts() {
+    let mut world = World::new();
+    let mut group =
+        world.start_group("group", 3, &[&STABLE[..], &["--lease-reads"]].concat()).await;
     let leader = group.leader().await;
     let url = group.url(leader).to_owned();
     until("the leader reads alone", async || {
@@ -55,12 +128,12 @@ async fn a_leader_reads_without_its_followers_only_while_its_lease_lasts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
-async fn commands_without_effects_are_logged_only_without_a_lease() {
-    for (flags, expected) in [(&[][..], 0), (&["--no-lease-reads"], 9)] {
+async fn commands_without_effects_are_not_logged() {
+    for flags in [&[][..], &["--lease-reads"], &["--no-lease-reads"]] {
         let mut world = World::new();
         let nodes = leader_first(&mut world, flags).await;
         let entries = async || status_of(&world, &nodes[0]).await.last_index.expect("a log");
-        until("the log grows as expected", async || {
+        until("the log stays as it is", async || {
             let before = entries().await;
             for node in &nodes {
                 Raw::sending(&node.url, "LPOP empty\r\n").expect("$-1");
@@ -69,7 +142,7 @@ async fn commands_without_effects_are_logged_only_without_a_lease() {
                 Raw::sending(&node.url, script).expect(":1");
             }
             let added = entries().await - before;
-            if added == expected { Ok(()) } else { Err(format!("{added} entries")) }
+            if added == 0 { Ok(()) } else { Err(format!("{added} entries")) }
         })
         .await;
     }
@@ -84,10 +157,7 @@ async fn a_follower_reads_locally_after_readonly_while_it_is_in_contact() {
     let info: String = cmd("INFO").query(&mut redis(&url)).expect("a reply");
     assert!(info.contains("availability_zone:east\r\n"), "{info}");
 
-    let requests = async || {
-        let name = "sage_replica_request_duration_seconds_count";
-        Metrics::of(&world.http, &replica(&nodes[0])).await.value(name).expect("the metric")
-    };
+    let requests = async || requests_of(&world, &nodes[0]).await;
     let is_forwarded = async |setup: &[&str]| {
         let mut client = Raw::connect(&url).expect("a connection");
         for command in setup {

@@ -64,6 +64,9 @@ bugs! {
     /// A leader that hands over keeps its lease, although its successor doesn't wait. Breaks
     /// linearizability. Visible as stale reads from a leader that hears nothing after a handover.
     KeepLease = "keep-lease",
+    /// A leader reads under its lease without `--lease-reads`. Breaks linearizability. Visible as
+    /// stale reads from a leader that was paused together with its clock.
+    TrustClock = "trust-clock",
     /// A flush goes page by page, as before the cluster is finalized. Breaks linearizability.
     /// Visible as a key that is still there after another one was found absent.
     StepwiseFlush = "stepwise-flush",

@@ -360,7 +360,11 @@ impl<S: Service> RunningCalls<S> {
                 .map_err(|error| malformed(format!("the call is {error}")))?;
             drop(payload);
 
-            let is_query = matches!(request, Request::Kv { request: KvRequest::Query(_), .. });
+            let is_query = matches!(
+                request,
+                Request::Kv { request: KvRequest::Query(_), .. }
+                    | Request::VouchedRead { request: KvRequest::Query(_), .. }
+            );
             let query = is_query.then(|| request.clone());
             let mut reply = service.call(from, request).await;
 

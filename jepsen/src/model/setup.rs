@@ -143,6 +143,10 @@ pub(crate) struct Setup {
     /// Worker threads of each server, instead of its default.
     #[arg(long, value_parser = value_parser!(u16).range(1..=64))]
     pub(crate) threads: Option<u16>,
+    /// The servers that get --lease-reads.
+    #[arg(long, value_enum, default_value_t)]
+    #[serde(default)]
+    pub(crate) leases: Leases,
     /// Concurrent clients.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u16).range(1..=1000))]
     pub(crate) clients: u16,
@@ -235,16 +239,35 @@ impl Setup {
         let separate = separate.unwrap_or_default();
         let ports = if self.cluster_ports { " --cluster-ports" } else { "" };
         let threads = self.threads.map(|count| format!(" --threads {count}")).unwrap_or_default();
+        let leases = name_of(&self.leases);
         let tls = if self.tls { " --tls" } else { "" };
         let bug = self.bug.as_ref().map(|bug| format!(" --bug {bug} --bug-on={bug_on}"));
 
         format!(
             "cargo run --release -p jepsen -- test --workload {workload} --nemesis {nemesis} \
              --target {target} --groups {groups} --replicas {replicas}{separate}{ports}{threads} \
-             --clients {clients} --duration {duration}ms \
+             --leases {leases} --clients {clients} --duration {duration}ms \
              --deadline {deadline}ms --seed {seed}{tls}{}",
             bug.unwrap_or_default()
         )
+    }
+}
+
+/// The servers whose reads rely on leases.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Leases {
+    #[default]
+    None,
+    /// Every other one.
+    Some,
+    All,
+}
+
+impl Leases {
+    /// Whether the process with this number gets `--lease-reads`.
+    pub(crate) fn are_used_by(self, process: usize) -> bool {
+        self == Self::All || (self == Self::Some && process.is_multiple_of(2))
     }
 }
 
@@ -268,6 +291,7 @@ pub(crate) fn setup(workload: Workload) -> Setup {
         replicas: 3,
         coordinators: None,
         threads: None,
+        leases: Leases::None,
         clients: 1,
         duration: second,
         deadline: second * 2,

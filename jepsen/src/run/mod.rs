@@ -133,6 +133,9 @@ impl Run {
             if let Some(threads) = setup.threads {
                 environment.push(("SAGE_THREADS".to_string(), threads.to_string()));
             }
+            if setup.leases.are_used_by(at) {
+                environment.push(("SAGE_LEASE_READS".to_string(), "true".to_string()));
+            }
             if router.is_none() {
                 environment.push(("SAGE_PROXY".to_string(), net.proxy_url(at)));
             }

@@ -46,8 +46,11 @@ pub(crate) struct ReplicaArgs {
     /// The zones in which leaders should be, all equally preferred. By default any zone
     #[arg(long, env = "SAGE_LEADER_ZONES", value_name = "NAME,NAME", value_delimiter = ',', value_parser = zone_or_empty)]
     leader_zones: Vec<String>,
-    /// Confirm every read with a quorum. That costs a round trip, but is safe even if the clock of
-    /// a machine stops
+    /// Let a leader read without asking a quorum. That saves a round trip, but a read can be stale
+    /// if the clock of a machine stops
+    #[arg(long, env = "SAGE_LEASE_READS")]
+    lease_reads: bool,
+    /// Confirm every read with a quorum, as by default. Overrides --lease-reads
     #[arg(long, env = "SAGE_NO_LEASE_READS")]
     no_lease_reads: bool,
     /// Build no graphs for HNSW fields. Vector searches then scan, which is exact but slower
@@ -127,7 +130,7 @@ impl ReplicaArgs {
                 election_timeout_max: self.election_timeout_max,
             },
             leader_zones: self.leader_zones.into_iter().filter(|zone| !zone.is_empty()).collect(),
-            lease_reads: !self.no_lease_reads,
+            lease_reads: self.lease_reads && !self.no_lease_reads,
             vector_graphs: !self.no_vector_graphs,
             snapshot_log_bytes: self.snapshot_log_size,
             keep_log_entries: self.keep_log_entries,

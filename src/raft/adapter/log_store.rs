@@ -217,7 +217,7 @@ mod tests {
         let dir = dir.path().join("wal");
         let options =
             WalOptions { disk: Arc::new(Real), dir, node: NodeId(1), segment_bytes: 64 * 1024 };
-        let lease = LeaderLease::new(NodeId(1), Arc::new(SystemClock));
+        let lease = LeaderLease::new(NodeId(1), None, Arc::new(SystemClock));
         LogStore::new(Wal::open(options).expect("a log"), Arc::new(lease), usize::MAX)
     }
 

@@ -37,7 +37,7 @@ use crate::raft::open::replay::replay;
 use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{self, JobQueues, QueuedJob};
-use crate::raft::replica::read_index::{self, ReadWaiter};
+use crate::raft::replica::read_index::rounds::{self, ReadWaiter};
 use crate::raft::replica::standing::RingStanding;
 use crate::raft::replica::workload::Workload;
 use crate::raft::replica::{Replica, ReplicaInner, execution};
@@ -87,7 +87,7 @@ impl Replica {
         let dialer = dialer.of(Some(node));
         let addresses = Addresses::default();
         let snapshot_sends = SnapshotSends::new(options.keep_log_entries);
-        let lease = Arc::new(LeaderLease::new(node, Arc::clone(&clock)));
+        let lease = Arc::new(LeaderLease::new(node, wal.vote(), Arc::clone(&clock)));
 
         let mut log = LogStore::new(wal.clone(), Arc::clone(&lease), options.follower_window);
         let mut machine = state_machine(state, &snapshots, &options);
@@ -150,7 +150,7 @@ impl Replica {
         // Assemble the replica, and start its tasks.
         let storage = ReplicaStorage::new(directory, wal, snapshots.clone(), options.min_free_disk);
         let (proposals, commands) = proposals::queue();
-        let (reads, waiters) = read_index::queue();
+        let (reads, waiters) = rounds::queue();
         let replica = Self(Arc::new(ReplicaInner {
             storage: Arc::new(storage),
             group: Arc::new(group),
@@ -224,9 +224,9 @@ impl Replica {
         let timeout = 2 * self.group.timing.election_timeout_max;
         let round = move |deadline| {
             let replica = replica.clone();
-            async move { replica.read_log_index(deadline).await }
+            async move { replica.confirm_leader(deadline).await }
         };
-        self.spawn(read_index::run(waiters, timeout, round));
+        self.spawn(rounds::run(waiters, timeout, round));
 
         self.start_tasks();
         self

@@ -50,7 +50,7 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
-use crate::raft::replica::read_index::ReadWaiter;
+use crate::raft::replica::read_index::rounds::ReadWaiter;
 use crate::raft::replica::siblings::Siblings;
 use crate::raft::replica::standing::RingStanding;
 use crate::raft::replica::workload::Workload;

@@ -141,7 +141,7 @@ impl Default for ReplicaOptions {
             default_name: String::new(),
             quorum: 1,
             timing: Timing::default(),
-            lease_reads: true,
+            lease_reads: false,
             vector_graphs: true,
             snapshot_log_bytes: None,
             keep_log_entries: 50_000,

@@ -24,7 +24,7 @@ pub(crate) struct Inspection {
     /// The last entry that it knows to be committed.
     pub(crate) committed: Option<LogId>,
     pub(crate) applied: Option<LogId>,
-    /// If it has a valid lease, the entry that a read under that lease waits for.
+    /// If its reads rely on a lease, and that is valid, the entry that a read waits for.
     pub(crate) lease_index: Option<Index>,
     /// The hash of its state.
     pub(crate) hash: StateHash,
@@ -59,13 +59,14 @@ impl Replica {
         let newest = metrics.membership_config.log_id().as_ref().map(convert::log_id);
         let membership = &state.membership;
         let is_final = newest == membership.id && membership.membership.voters.len() == 1;
+        let lease_index = self.group.lease.read_index(state);
         Inspection {
             node,
             leads: metrics.state == ServerState::Leader,
             vote: convert::vote(&metrics.vote),
             committed: metrics.local_committed.as_ref().map(convert::log_id),
             applied: state.applied,
-            lease_index: self.group.lease.read_index(state).filter(|_| !self.tasks.is_closed()),
+            lease_index: lease_index.filter(|_| self.uses_lease() && !self.tasks.is_closed()),
             hash: hashed.map_or_else(|| state.hash(), |hashed| hashed.hash),
             last: self.storage.wal.last(),
             voter: is_final && membership.membership.is_voter(node),

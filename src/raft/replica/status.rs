@@ -277,6 +277,7 @@ impl Replica {
             clock_offset_ms: time.offset_ms,
             invariant_violations: Some(invariants::violations()).filter(|count| *count > 0),
             clock_steps: time.steps,
+            confirms_reads: !self.options.lease_reads,
             members,
             listed_members: self.listed_members(),
             missing_members: self.missing_members(),

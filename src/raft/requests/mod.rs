@@ -20,14 +20,16 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use sagedb_base::limits::REQUESTS_IN_FLIGHT_MAX;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{KvReply, KvRequest, WriteRequest};
+use sagedb_protocol::peer::Confirmation;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
+use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::kv::scan::{GroupScan, Scan};
 
 use crate::raft::replica::Replica;
 
 impl Replica {
-    /// Answers a client's request, if this replica can.
+    /// Answers a client's request, if this replica can. A `witness` helps to confirm a plain read.
     ///
     /// # Errors
     /// [`Error::NotLeader`] if another replica has to answer.
@@ -35,6 +37,7 @@ impl Replica {
         &self,
         request: &KvRequest,
         is_first_attempt: bool,
+        witness: Option<Confirmation>,
         deadline: Deadline,
     ) -> Result<KvReply, Error> {
         let _permit = self.permit()?;
@@ -42,18 +45,22 @@ impl Replica {
             KvRequest::Write(WriteRequest { write: ClientWrite::Txn(txn), .. })
                 if txn.only_reads() =>
             {
-                Box::pin(self.read_txn(txn, deadline)).await.map(KvReply::Written)
+                Box::pin(self.read_txn(txn, witness, deadline)).await.map(KvReply::Written)
             }
             KvRequest::Write(request) => {
                 self.write(request, is_first_attempt, deadline).await.map(KvReply::Written)
             }
-            KvRequest::Query(query) => self.query(query, deadline).await.map(KvReply::Queried),
+            KvRequest::Query(query) => {
+                self.query(query, witness, deadline).await.map(KvReply::Queried)
+            }
             KvRequest::Get(get) => {
-                self.make_fresh(get.consistency, deadline).await?;
+                if get.consistency == Consistency::Linearizable {
+                    self.confirm_vouched_read(witness, deadline).await?;
+                }
                 self.read(get, deadline).await.map(KvReply::Read)
             }
             KvRequest::GetAll(all) => {
-                Box::pin(self.read_all(&all.keys, deadline)).await.map(KvReply::ReadAll)
+                Box::pin(self.read_all(&all.keys, witness, deadline)).await.map(KvReply::ReadAll)
             }
             KvRequest::CrossShard(message) => {
                 Box::pin(self.end_subtxn(message, deadline)).await.map(KvReply::Written)

@@ -19,11 +19,12 @@ use std::time::{Duration, Instant};
 
 use keyspace::redis::error::{Abort, CommandError};
 use keyspace::redis::reply::Reply;
-use sagedb_base::limits::EXECUTION_TIME_MAX;
+use sagedb_base::limits::{EXECUTION_TIME_MAX, READ_ATTEMPT_MIN};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Acks, Written};
 use sagedb_protocol::output::{Output, PipelineReply};
+use sagedb_protocol::peer::Confirmation;
 use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
@@ -54,8 +55,8 @@ const SHORT_READ_MAX: Duration = Duration::from_millis(1);
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 impl Replica {
-    /// Executes the first units of a client of this process, if that needs no other replica: this
-    /// one has a lease, or it is a follower in contact with its leader and the read may be stale.
+    /// Executes the first units of a client of this process, if this replica can: it leads, or it
+    /// is a follower in contact with its leader and the read may be stale.
     ///
     /// - `Some(Ok(_))` has the replies to the first units.
     /// - `Some(Err(_))` is an error for the client.
@@ -68,9 +69,17 @@ impl Replica {
         consistency: Consistency,
         deadline: Deadline,
     ) -> Option<Result<Vec<Reply>, CommandError>> {
-        match self.lease_index() {
+        let may_be_stale = consistency == Consistency::Stale;
+        let index = if may_be_stale { self.lease_index() } else { self.index_without_round(None) };
+        match index {
             Some(index) => self.wait_applied(index, deadline).await.ok()?,
-            None if consistency == Consistency::Stale && self.follows_closely() => {
+            None if self.group.lease.leading_vote().is_some() => {
+                // The ordinary path finds another leader if this one is cut off.
+                let soon = deadline.fixed().at_most(distance::timeout(READ_ATTEMPT_MIN));
+                let index = Box::pin(self.index_of_next_round(soon)).await.ok()?;
+                self.wait_applied(index, deadline).await.ok()?;
+            }
+            None if may_be_stale && self.follows_closely() => {
                 self.group.follower_staleness.record_read();
                 if let Some(last) = self.storage.wal.last()
                     && last.index >= self.state.next_index()
@@ -119,10 +128,11 @@ impl Replica {
     pub(super) async fn query(
         &self,
         Query(pipeline): &Query,
+        witness: Option<Confirmation>,
         deadline: Deadline,
     ) -> Result<PipelineReply, Error> {
         let Pipeline { client, route, units, connections, .. } = &**pipeline;
-        self.confirm_read(deadline).await?;
+        self.confirm_vouched_read(witness, deadline).await?;
         self.state.read(|state| state.check_owned(route))?;
 
         // A query that several connections share must wait neither for a lock nor for a thread,
@@ -150,8 +160,13 @@ impl Replica {
     }
 
     /// Answers a transaction or batch that only reads.
-    pub(super) async fn read_txn(&self, txn: &Txn, deadline: Deadline) -> Result<Written, Error> {
-        self.confirm_read(deadline).await?;
+    pub(super) async fn read_txn(
+        &self,
+        txn: &Txn,
+        witness: Option<Confirmation>,
+        deadline: Deadline,
+    ) -> Result<Written, Error> {
+        self.confirm_vouched_read(witness, deadline).await?;
 
         let own = txn.clone();
         let read =

@@ -1,8 +1,7 @@
 //! Reads: each consistency level first makes sure that the state is fresh enough; then the key is
 //! looked up in the map. They don't go through the log.
 //!
-//! - **Linearizable** reads need the leader's lease or a `ReadIndex` round
-//!   (`raft::replica::read_index`).
+//! - **Linearizable** reads need proof that the leader still leads (`raft::replica::read_index`).
 //! - **Stale** reads contact no other replica, and report a bound on their staleness.
 
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use keyspace::redis::names;
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
 use sagedb_protocol::kv::{Get, Read, ReadAll};
+use sagedb_protocol::peer::Confirmation;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::host;
@@ -30,7 +30,7 @@ const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Reads one key of this group, in a state that has reached the positions `at_least`. The
-    /// caller must have called [`Self::make_fresh`].
+    /// caller must have confirmed a linearizable read.
     pub(crate) async fn read(&self, get: &Get, deadline: Deadline) -> Result<Read, Error> {
         let Get { ref key, consistency, ref at_least, from } = *get;
 
@@ -58,9 +58,10 @@ impl Replica {
     pub(crate) async fn read_all(
         &self,
         keys: &[Key],
+        witness: Option<Confirmation>,
         deadline: Deadline,
     ) -> Result<ReadAll, Error> {
-        self.make_fresh(Consistency::Linearizable, deadline).await?;
+        self.confirm_vouched_read(witness, deadline).await?;
         self.expire_if_due(keys, deadline).await?;
         self.wait_for_txns(keys, deadline).await?;
 

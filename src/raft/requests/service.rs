@@ -69,6 +69,7 @@ impl Service for Replica {
             let asked = ClientRequest::new(&request);
             match &request {
                 Request::Kv { id: Some(id), .. }
+                | Request::VouchedRead { id: Some(id), .. }
                 | Request::Scan { id: Some(id), .. }
                 | Request::DatedScan { id: Some(id), .. } => {
                     let answer = async { self.measure(asked, self.answer(from, &request).await) };
@@ -136,7 +137,7 @@ impl ClientRequest {
 /// other requests.
 fn operation(request: &Request) -> Option<&'static str> {
     Some(match request {
-        Request::Kv { request, .. } => request.operation(),
+        Request::Kv { request, .. } | Request::VouchedRead { request, .. } => request.operation(),
         Request::Scan { scan, .. } | Request::DatedScan { scan, .. } => match scan.want {
             Want::Count | Want::DatabaseSize(_) | Want::Statistics => "countKeys",
             _ => "listKeys",
@@ -213,9 +214,11 @@ impl Replica {
             }
 
             // Requests of coordinators, and of replicas that act for a client.
-            Request::Kv { request: kv, deadline, is_first_attempt, .. } => {
+            Request::Kv { request: kv, deadline, .. }
+            | Request::VouchedRead { request: kv, deadline, .. } => {
                 let deadline = Deadline::from_wire(*deadline);
-                let serve = || self.serve(kv, *is_first_attempt, deadline);
+                let is_first = matches!(request, Request::Kv { is_first_attempt: true, .. });
+                let serve = || self.serve(kv, is_first, request.witness(), deadline);
                 Response::Kv(self.with_leader_for(Some(request), deadline, serve).await)
             }
             Request::Renew { holder, timeout_ms } => {
@@ -289,6 +292,7 @@ impl Replica {
             | Request::PreVote(_)
             | Request::Append(_)
             | Request::TransferLeader(_)
+            | Request::Confirm
             | Request::Compare(_) => Box::pin(self.answer_peer(from, request)).await,
         }
     }
@@ -334,6 +338,9 @@ impl Replica {
                     self.comparison.compare(node, &mine, theirs);
                 }
                 Response::Compared(mine)
+            }
+            Request::Confirm => {
+                reply(self.confirming_vote().map(Response::Confirmed).ok_or("it follows no leader"))
             }
             Request::Vote(vote) => self.handle_vote(vote).await,
             Request::PreVote(vote) => self.handle_pre_vote(vote).await,

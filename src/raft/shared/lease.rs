@@ -1,6 +1,10 @@
-//! The leader's lease, under which it serves linearizable reads from its own state (Raft thesis
-//! §6.4.1). Followers promise nothing. The next leader waits instead, as in `LeaseGuard` (arXiv
-//! 2512.15659), so elections, restarts and fast failover need no rules of their own.
+//! Decides whether a leader may serve a linearizable read from its state. It needs one of these:
+//!
+//! - **Confirmations:** a quorum still had the leader's vote after the read had arrived. So no
+//!   later leader was elected before that. This needs no clock, and only rules 3 and 4.
+//! - **A lease** (Raft thesis §6.4.1). Followers promise nothing. The next leader waits instead, as
+//!   in `LeaseGuard` (arXiv 2512.15659), so elections, restarts and fast failover need no rules of
+//!   their own. It always waits, because any member may use its lease.
 //!
 //! # Rules
 //!
@@ -27,7 +31,7 @@ use sagedb_base::invariant;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::small::SmallMap;
 use sagedb_protocol::log::Payload;
-use sagedb_protocol::peer::{Append, AppendReply};
+use sagedb_protocol::peer::{Append, AppendReply, Confirmation};
 use sagedb_types::clock::Clock;
 use sagedb_types::ids::{Index, LogId, NodeId, Vote};
 
@@ -47,6 +51,8 @@ pub(crate) struct LeaderLease {
 
 #[derive(Default)]
 struct LeaseState {
+    /// The newest vote of this replica. It may not be on disk yet.
+    vote: Option<Vote>,
     /// `None` unless this process has won an election, and may still hold a lease.
     leadership: Option<Leadership>,
     /// When the leases of all earlier leaders are over.
@@ -73,15 +79,30 @@ pub(crate) struct SendStamp {
 }
 
 impl LeaderLease {
-    /// No lease, even if the saved vote names this replica: it may have lost the end of its log.
-    pub(crate) fn new(node: NodeId, clock: Arc<dyn Clock>) -> Self {
-        Self { node, clock, state: RwLock::default() }
+    /// No lease, even if the `saved` vote names this replica: it may have lost the end of its log.
+    pub(crate) fn new(node: NodeId, saved: Option<Vote>, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            node,
+            clock,
+            state: RwLock::new(LeaseState { vote: saved, ..LeaseState::default() }),
+        }
+    }
+
+    /// The newest vote of this replica. No other replica has heard of a newer one.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.state.read().vote
+    }
+
+    /// The vote with which this replica leads, unless it has released its lease.
+    pub(crate) fn leading_vote(&self) -> Option<Vote> {
+        self.state.read().leadership.as_ref().map(|leadership| leadership.vote)
     }
 
     /// Records a new vote of this replica, before anything depends on the vote. `last` is the last
     /// entry of the replica's log.
     pub(crate) fn voting(&self, vote: Vote, last: Option<LogId>) {
         let mut state = self.state.write();
+        state.vote = Some(vote);
 
         // Any new vote ends the current lease (rule 1).
         if let Some(Leadership { vote: old, .. }) = state.leadership.take() {
@@ -165,38 +186,71 @@ impl LeaderLease {
     /// replica's state, taken after the read has arrived.
     pub(crate) fn read_index(&self, applied: &State) -> Option<Index> {
         let state = self.state.read();
-        let leadership = state.leadership.as_ref()?;
-
-        // The leader must have applied an entry of its own (rule 3).
-        let last = applied.applied.filter(|last| is_of(*last, leadership.vote))?;
-
-        // A quorum of each set of voters must have acknowledged a recent message (rule 1).
         let now_ms = self.clock.steady_ms();
-        let is_recent = |sent_ms: &u64| {
-            if planted::bug(Bug::EndlessLease) {
-                return true;
-            }
-            now_ms < sent_ms + LEASE_MS
-        };
-        let follows = |voter: &&NodeId| {
-            **voter == self.node || leadership.acknowledged_ms.get(voter).is_some_and(is_recent)
-        };
-        let is_quorum = |set: &BTreeSet<NodeId>| 2 * set.iter().filter(follows).count() > set.len();
+
+        // A quorum must have acknowledged a recent message (rule 1).
+        let is_recent =
+            |sent_ms: &u64| now_ms < sent_ms + LEASE_MS || planted::bug(Bug::EndlessLease);
+        let index = state.read_index(self.node, applied, |leadership, voter| {
+            leadership.acknowledged_ms.get(&voter).is_some_and(is_recent)
+        })?;
+
+        let voters = &applied.membership.membership.voters;
+        invariant!(
+            now_ms >= state.commit_from_ms || voters.iter().all(|set| set.len() == 1),
+            "entry {index} is committed at {now_ms} ms, before older leases end at {} ms",
+            state.commit_from_ms
+        );
+        Some(index)
+    }
+
+    /// The same, if these other members make a quorum with the leader. A lone voter needs none.
+    pub(crate) fn confirmed_index(
+        &self,
+        applied: &State,
+        confirmations: &[Confirmation],
+    ) -> Option<Index> {
+        self.state.read().read_index(self.node, applied, |leadership, voter| {
+            // Only the term and the candidate of a vote are sure to survive a restart.
+            let leader = (leadership.vote.term, leadership.vote.node);
+            let confirms = |vote: Vote| (vote.term, vote.node) == leader;
+            confirmations.iter().any(|given| given.node == voter && confirms(given.vote))
+        })
+    }
+
+    /// The leader's vote, and the entry that a read must see if a quorum confirms that vote.
+    pub(crate) fn unconfirmed_index(&self, applied: &State) -> Option<(Vote, Index)> {
+        let state = self.state.read();
+        let index = state.read_index(self.node, applied, |_, _| true)?;
+        Some((state.leadership.as_ref()?.vote, index))
+    }
+}
+
+impl LeaseState {
+    /// The entry that a read at `leader` must see, if a quorum of each set of voters `follows` it.
+    fn read_index(
+        &self,
+        leader: NodeId,
+        applied: &State,
+        follows: impl Fn(&Leadership, NodeId) -> bool,
+    ) -> Option<Index> {
+        let leadership = self.leadership.as_ref()?;
+
+        // The leader must have applied an entry of its own, and each membership (rule 3).
+        let last = applied.applied.filter(|last| is_of(*last, leadership.vote))?;
+        let is_current = last.index >= leadership.sent_membership;
+
+        let counts = |voter: &&NodeId| **voter == leader || follows(leadership, **voter);
+        let is_quorum = |set: &BTreeSet<NodeId>| 2 * set.iter().filter(counts).count() > set.len();
         let voters = &applied.membership.membership.voters;
 
         // A leader that is no voter has no lease: a successor that is the only voter commits
         // without a message, and so without the wait.
-        let is_voter = voters.iter().any(|set| set.contains(&self.node));
-        let is_valid =
-            is_voter && last.index >= leadership.sent_membership && voters.iter().all(is_quorum);
-        invariant!(
-            !is_valid || now_ms >= state.commit_from_ms || voters.iter().all(|set| set.len() == 1),
-            "entry {last} is committed at {now_ms} ms, before older leases end at {} ms",
-            state.commit_from_ms
-        );
+        let is_voter = voters.iter().any(|set| set.contains(&leader));
+        let is_valid = is_voter && is_current && voters.iter().all(is_quorum);
 
         // A follower may have exposed any entry whose commit the leader has sent (rule 4).
-        if is_valid { Some(last.index.max(state.sent_commit)) } else { None }
+        is_valid.then(|| last.index.max(self.sent_commit))
     }
 }
 
@@ -259,7 +313,7 @@ mod tests {
 
     fn follower() -> (LeaderLease, Arc<ManualClock>) {
         let clock = Arc::new(ManualClock::default());
-        (LeaderLease::new(OWN.node, Arc::<ManualClock>::clone(&clock)), clock)
+        (LeaderLease::new(OWN.node, None, Arc::<ManualClock>::clone(&clock)), clock)
     }
 
     /// Node 1, elected after a handover, and acknowledged by node 2 at the time 0.
@@ -302,6 +356,29 @@ mod tests {
         for sets in [&[&[1, 2, 3, 4][..]][..], &[&[1, 2, 3], &[1, 3, 4]], &[&[2]]] {
             assert_eq!(lease.read_index(&state(id(OWN, 9), sets)), None, "{sets:?}");
         }
+    }
+
+    #[test]
+    fn confirmations_count_only_from_voters_with_the_vote_of_the_leader() {
+        let (lease, _) = leader();
+        let index = |sets, given: &[(u64, Vote)]| {
+            let given = given.iter().map(|&(node, vote)| Confirmation { node: NodeId(node), vote });
+            lease.confirmed_index(&state(id(OWN, 9), sets), &given.collect::<Vec<_>>())
+        };
+        assert_eq!(index(&[&[1]], &[]), Some(9));
+        assert_eq!(index(THREE, &[(3, OWN)]), Some(9));
+        assert_eq!(index(THREE, &[(3, Vote { committed: false, ..OWN })]), Some(9));
+
+        assert_eq!(index(THREE, &[]), None, "the lease doesn't count");
+        assert_eq!(index(THREE, &[(1, OWN), (4, OWN)]), None, "itself, and a learner");
+        for other in [Vote { term: 6, ..OWN }, Vote { node: NodeId(3), ..OWN }] {
+            assert_eq!(index(THREE, &[(3, other)]), None, "{other:?}");
+        }
+        assert_eq!(index(&[&[1, 2, 3, 4, 5]], &[(3, OWN), (3, OWN)]), None, "one voter twice");
+        assert_eq!(index(&[&[1, 2, 3], &[1, 3, 4]], &[(2, OWN)]), None, "one of two sets");
+
+        lease.voting(Vote { term: 6, node: NodeId(2), committed: false }, None);
+        assert_eq!(index(THREE, &[(2, OWN), (3, OWN)]), None, "it has voted for another replica");
     }
 
     #[test]

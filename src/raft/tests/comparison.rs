@@ -26,7 +26,7 @@ const WRITES: u64 = 2 * CHECKPOINT_ENTRIES + 100;
 async fn put(replica: &Replica, number: u64) -> Result<(), Error> {
     let key = Key::new(format!("key-{number}")).expect("it is short");
     let request = KvRequest::Write(KeyWrite::put(key, Value::text("value")).into());
-    replica.serve(&request, false, Deadline::after(Duration::from_secs(30))).await.map(|_| ())
+    replica.serve(&request, false, None, Deadline::after(Duration::from_secs(30))).await.map(|_| ())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -97,7 +97,7 @@ async fn put_for(replica: &Replica, key: &str, ttl_ms: u64) -> TimestampMs {
 
 async fn call(replica: &Replica, request: KvRequest) -> KvReply {
     loop {
-        match replica.serve(&request, false, soon()).await {
+        match replica.serve(&request, false, None, soon()).await {
             Ok(reply) => return reply,
             // The replica has no leader yet.
             Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
@@ -184,7 +184,7 @@ async fn no_read_finds_a_key_that_is_due() {
         assert!(!has(&replica, "key").await);
 
         make_due().await;
-        let all = replica.read_all(&[Key::new("key").expect("a key")], soon()).await;
+        let all = replica.read_all(&[Key::new("key").expect("a key")], None, soon()).await;
         assert_eq!(all.expect("it leads").items, [None]);
 
         for (want, expected) in [

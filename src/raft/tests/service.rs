@@ -55,19 +55,19 @@ async fn a_restarted_replica_votes_only_after_it_has_asked_its_group() {
 
 /// It has applied its whole log and saved its own vote, but may have lost acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_or_restarted_leader_has_no_lease() {
+async fn a_stopped_or_restarted_leader_needs_a_round() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = open(alone(dir.path())).await;
     replica.form().await.expect("the shard forms");
     replica.confirm_read(Deadline::after(Duration::from_secs(30))).await.expect("it leads");
-    assert!(replica.lease_index().is_some());
+    assert!(replica.index_without_round(None).is_some());
     replica.shutdown().await;
-    assert_eq!(replica.lease_index(), None);
+    assert_eq!(replica.index_without_round(None), None);
     drop(replica);
 
     let replica = open(alone(dir.path())).await;
     replica.group.formation.lock().has_asked = true;
-    assert_eq!(replica.lease_index(), None);
+    assert_eq!(replica.index_without_round(None), None);
     replica.shutdown().await;
 }
 

@@ -24,7 +24,7 @@ use crate::raft::Replica;
 
 /// The value that a request finds within a moment.
 async fn find(replica: &Replica, request: &KvRequest) -> Result<Option<Item>, Error> {
-    match replica.serve(request, false, Deadline::after(Duration::from_millis(200))).await? {
+    match replica.serve(request, false, None, Deadline::after(Duration::from_millis(200))).await? {
         KvReply::Read(read) => Ok(read.item),
         KvReply::ReadAll(read) => Ok(read.items.into_iter().next().expect("an item")),
         KvReply::Written(_) | KvReply::Queried(_) => panic!("a write"),
@@ -57,7 +57,7 @@ async fn reads_wait_for_a_transaction_that_may_have_been_acknowledged() {
     let StepReply::Executed(executed) = reply else { panic!("{reply:?}") };
     let message = TxnMessage { txn, subtxn: executed.subtxn, phase: Phase::Prepare };
     let prepare = KvRequest::CrossShard(Arc::new(message));
-    let prepared = replica.serve(&prepare, false, deadline).await.expect("prepared");
+    let prepared = replica.serve(&prepare, false, None, deadline).await.expect("prepared");
     let KvReply::Written(Written { at, .. }) = prepared else { panic!("a read") };
 
     let get = |consistency, at_least| {

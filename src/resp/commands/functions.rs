@@ -12,6 +12,7 @@ use sagedb_protocol::peer::clients::{ClientsReply, ClientsRequest};
 use sagedb_protocol::redis::Invocation;
 use sagedb_scripts::Library;
 use sagedb_types::host;
+use sagedb_types::kv::consistency::Consistency;
 
 use crate::resp::call::{LocalCall, map};
 use crate::resp::commands::Client;
@@ -112,8 +113,12 @@ impl Client {
         command: &Command,
         args: &[Bytes],
     ) -> Result<Invocation, CommandError> {
+        let may_be_stale =
+            command.name == "fcall_ro" && self.context.consistency == Consistency::Stale;
+        let trusts_lease = self.server.options.lease_reads || may_be_stale;
+        let since = (!trusts_lease).then_some(self.batch_began);
         let mut catalog =
-            self.server.node.libraries.current(&self.server.kv, None, self.deadline).await?;
+            self.server.node.libraries.current(&self.server.kv, since, self.deadline).await?;
         if catalog.find(&args[1]).is_none() {
             // The cached copy may lack a new library, because adding one doesn't wait for the
             // lease.

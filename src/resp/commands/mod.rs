@@ -35,6 +35,7 @@ use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::RedisClient;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::deadline::Deadline;
+use sagedb_types::host;
 use sagedb_types::timeouts::slow_disks::request_timeout;
 use sagedb_users::User;
 use sagedb_users::commands::AclCommand;
@@ -92,6 +93,8 @@ pub(super) struct Client {
     counts_until: OnceLock<tokio::time::Instant>,
     /// Set while the client has enabled tracking. Boxed, so that other connections stay small.
     caching: Option<Box<Caching>>,
+    /// All commands of this batch had arrived by then.
+    batch_began: Instant,
     /// The replica of a cluster port, as of this batch.
     pub(super) shard: Option<LocalShard>,
     /// Whether a cluster port has forwarded any of its commands.
@@ -134,6 +137,7 @@ impl Client {
             pipeline,
             counts_until: OnceLock::new(),
             caching: None,
+            batch_began: host::now(),
             shard: None,
             has_used_other_shards: false.into(),
             file_request: FileRequest::None,
@@ -156,6 +160,7 @@ impl Client {
 
     /// Starts a batch of commands, and publishes the last one for `CLIENT LIST`.
     pub(super) fn begin_batch(&mut self, last: Option<&Argv>, now: Instant) {
+        self.batch_began = now;
         self.shard = self.local_shard();
         self.has_begun_pause = false;
 

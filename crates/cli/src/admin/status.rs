@@ -23,6 +23,8 @@ use crate::output::{Format, complain, or_dash, print_line, redraw, show_bytes, t
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// From this share of cross-shard transactions on, hash tags are recommended.
 const CROSS_SHARD_HINT_PERCENT: u64 = 10;
+/// From this round-trip time to a quorum on, the status names `--lease-reads`.
+const SLOW_CONFIRMATION_MS: u64 = 5;
 const SHOWN_PREFIXES_MAX: usize = 5;
 
 /// A cluster with more shards gets one row for each shard, and shows only the worst problems.
@@ -223,6 +225,7 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
     for GroupBody { name, ops_per_sec, .. } in groups.iter().filter(|group| group.hot) {
         notes.push(format!("{name} is hot: {ops_per_sec} operations per second\n\n"));
     }
+    notes.extend(show_slow_reads(groups.iter().flat_map(|group| &group.replicas)));
 
     let archive = match archive {
         None => String::new(),
@@ -238,6 +241,27 @@ fn show_cluster(body: &ClusterBody, lists_replicas: bool) -> String {
         notes.concat(),
         table(&rows)
     )
+}
+
+/// A hint if a leader's reads wait for distant voters.
+fn show_slow_reads<'a>(replicas: impl Iterator<Item = &'a ReplicaStatus>) -> Option<String> {
+    let leaders = replicas.filter(|replica| replica.role == Role::Leader && replica.confirms_reads);
+    let slowest_ms = leaders.filter_map(quorum_round_trip_us).max()? / 1000;
+    (slowest_ms >= SLOW_CONFIRMATION_MS).then(|| {
+        format!(
+            "reads wait up to {slowest_ms} ms for a quorum; --lease-reads avoids that, but relies on \
+             the clocks of the machines\n\n"
+        )
+    })
+}
+
+/// The round-trip time from a leader to the farthest voter of its nearest quorum.
+fn quorum_round_trip_us(leader: &ReplicaStatus) -> Option<u64> {
+    let others = leader.members.iter().filter(|member| member.voter && member.node != leader.node);
+    let needed = others.clone().count().div_ceil(2);
+    let mut round_trips: Vec<u64> = others.filter_map(|member| member.round_trip_us).collect();
+    round_trips.sort_unstable();
+    round_trips.get(needed.checked_sub(1)?).copied()
 }
 
 /// A line about the keys that have still to move, if there are any.
@@ -384,6 +408,9 @@ impl RouteArgs {
 
 #[cfg(test)]
 mod tests {
+    use sagedb_types::http::MemberStatus;
+    use sagedb_types::ids::NodeId;
+
     use super::*;
 
     #[test]
@@ -394,5 +421,28 @@ mod tests {
         assert_eq!(show(0, 0), "");
         assert_eq!(show(91, 9), "cross-shard writes in the last minute: 9% (9 of 100)\n");
         assert!(show(90, 10).contains("hash tag"));
+    }
+
+    #[test]
+    fn leases_are_suggested_only_if_the_nearest_quorum_is_far() {
+        let hint = |confirms_reads, round_trips_ms: &[u64]| {
+            let member = |(node, ms): (u64, &u64)| MemberStatus {
+                node: NodeId(node),
+                voter: true,
+                round_trip_us: Some(ms * 1000),
+                ..MemberStatus::default()
+            };
+            let members = (0..).zip(round_trips_ms).map(member).collect();
+            let role = Role::Leader;
+            let leader = ReplicaStatus { role, confirms_reads, members, ..Default::default() };
+            show_slow_reads([&leader].into_iter()).unwrap_or_default()
+        };
+        assert!(hint(true, &[0, 90, 30]).contains("30 ms for a quorum; --lease-reads"));
+        assert!(hint(true, &[0, 1, 90, 60, 70]).contains("60 ms"));
+        for (confirms, round_trips) in
+            [(true, &[0][..]), (true, &[0, 90, 1]), (false, &[0, 90, 90])]
+        {
+            assert_eq!(hint(confirms, round_trips), "", "{round_trips:?}");
+        }
     }
 }

@@ -301,12 +301,42 @@ pub enum Request {
     },
     /// Tells a replica without a claim that it has the URL of a ring's lost group. Since version 7.
     Reserve,
+    /// Asks a member for its vote, with which a leader confirms reads. Since version 7.
+    Confirm,
+    /// As [`Request::Kv`], for a read from the node of another member. Since version 7.
+    VouchedRead {
+        /// The read.
+        request: KvRequest,
+        /// When the sender stops waiting.
+        deadline: WireDeadline,
+        /// The id that the client gave the request.
+        id: Option<RequestId>,
+        /// The vote of that member, after the read had arrived at its node.
+        witness: Confirmation,
+    },
     /// For `Bug::NextVersion`: another request, as a later version might encode it.
     #[cfg(feature = "planted-bugs")]
     Next(#[serde(deserialize_with = "sagedb_base::program::next")] Box<Request>),
 }
 
 impl Request {
+    /// Adds a witness to a read that is a [`Request::Kv`]. Any other request stays as it is.
+    #[must_use]
+    pub fn vouched_by(self, witness: impl FnOnce() -> Option<Confirmation>) -> Self {
+        let is_read = matches!(&self, Self::Kv { request, .. } if !request.is_write());
+        match (is_read.then(witness).flatten(), self) {
+            (Some(witness), Self::Kv { request, deadline, id, .. }) => {
+                Self::VouchedRead { request, deadline, id, witness }
+            }
+            (_, other) => other,
+        }
+    }
+
+    /// The member that vouches for this read, if one does.
+    pub fn witness(&self) -> Option<Confirmation> {
+        if let Self::VouchedRead { witness, .. } = self { Some(*witness) } else { None }
+    }
+
     /// Whether a client's write takes effect by this request. A cross-shard transaction does so by
     /// its decision; the messages before and after that don't count.
     pub fn commits_write(&self) -> bool {
@@ -314,7 +344,7 @@ impl Request {
             Self::Kv { request: KvRequest::CrossShard(message), .. } => {
                 matches!(message.phase, Phase::Decide { .. })
             }
-            Self::Kv { request, .. } => request.is_write(),
+            Self::Kv { request, .. } | Self::VouchedRead { request, .. } => request.is_write(),
             Self::Blocking { request: BlockingRequest::Park(park), .. } => {
                 !park.pipeline.only_reads
             }
@@ -344,7 +374,7 @@ pub enum Response {
     Identity(#[serde(with = "as_json")] Box<Identity>),
     /// To `Adopt`, `Join`, `Replaced` and `Reserve`, with the reason of a refusal.
     Accepted(Result<(), String>),
-    /// To `Kv`.
+    /// To `Kv` and `VouchedRead`.
     Kv(Result<KvReply, Error>),
     /// To `Propose`: the entry and its outcome.
     Proposed(Result<(Index, Outcome), Error>),
@@ -403,6 +433,17 @@ pub enum Response {
     Findings(Result<Box<Findings>, Error>),
     /// To `DatedScan`.
     DatedScan(Result<DatedScan, Error>),
+    /// To `Confirm`.
+    Confirmed(Vote),
+}
+
+/// The vote that a member had at some time after a read had arrived.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Confirmation {
+    /// The member.
+    pub node: NodeId,
+    /// Its vote.
+    pub vote: Vote,
 }
 
 /// The result of [`Request::Advice`].

@@ -49,6 +49,8 @@ pub const ATOMIC_FLUSHES: u8 = 7;
 pub const ORDERED_PIPELINES: u8 = 7;
 /// The first level at which a group knows [`Request::Reserve`](crate::peer::Request::Reserve).
 pub const RESERVATIONS: u8 = 7;
+/// From this level on, members confirm reads by their votes, without a `ReadIndex` round.
+pub const CONFIRMATIONS: u8 = 7;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

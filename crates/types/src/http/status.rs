@@ -109,6 +109,9 @@ pub struct ReplicaStatus {
     pub clock_offset_ms: i64,
     /// How often the wall clock was set since the process started.
     pub clock_steps: u64,
+    /// Whether it asks a quorum before each read when it leads, because it has no `--lease-reads`.
+    #[serde(default)]
+    pub confirms_reads: bool,
     /// The shard's members.
     #[serde(deserialize_with = "bounded::<_, _, NODES_MAX>")]
     pub members: Vec<MemberStatus>,

@@ -20,6 +20,7 @@
 //! ```
 
 mod parked;
+mod unlogged;
 mod waiter;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -585,37 +586,6 @@ impl ExecutionTask {
         // The commands that a job wakes can be in later batches than the job.
         let position = self.waiters.partition_point(|earlier| earlier.index <= waiter.index);
         self.waiters.insert(position, waiter);
-    }
-
-    /// Answers a job that has only read the tip, which ends with the waiter's entry.
-    fn answer_as_read(&mut self, waiter: BatchWaiter) {
-        let tip = waiter.index;
-
-        // A read needs proof that this replica still leads. A batch that is about to be proposed
-        // gives that proof at no cost. If the lease does not cover the tip, the job needs a batch
-        // anyway.
-        if self.executor.has_batches() || self.replica.lease_index().is_none_or(|index| index > tip)
-        {
-            let index = self.executor.confirming_batch();
-            return self.wait_for_batch(BatchWaiter { index, ..waiter });
-        }
-
-        let BatchWaiter { result, sender, .. } = waiter;
-        let answer = result.into_answer(tip, None);
-        if self.chain.borrow_watched().state() == ChainState::Applied
-            || planted::bug(Bug::EarlyReply)
-        {
-            sender.send(Ok(answer)).ok();
-            return;
-        }
-
-        // The job has seen batches in flight, so its answer holds only if they are applied.
-        let mut chain = self.chain.subscribe();
-        self.replica.spawn(async move {
-            let ended = chain.wait_until(|chain| chain.has_applied(tip).is_some()).await;
-            let is_applied = ended.is_ok_and(|chain| chain.has_applied(tip) == Some(true));
-            sender.send(Ok(if is_applied { answer } else { JobAnswer::Rejected })).ok();
-        });
     }
 
     /// Executes a job in this task, or on another thread if the job turns out to be slow.
