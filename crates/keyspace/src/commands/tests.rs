@@ -51,6 +51,7 @@ fn show(reply: &Reply, indent: usize) -> String {
         Reply::Status(text) => text.to_string(),
         Reply::Error(text) => format!("(error) {text}"),
         Reply::Integer(number) => format!("(integer) {number}"),
+        Reply::Double(number) => format!("\"{number}\""),
         Reply::Nil | Reply::NilArray => "(nil)".into(),
         Reply::Bulk(data) => {
             let mut text = String::from('"');

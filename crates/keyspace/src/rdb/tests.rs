@@ -97,7 +97,7 @@ fn an_error_names_the_offset_and_the_key() {
     let errors = [
         &module[..],
         &module[..12],
-        b"REDIS0016\x23\x01k",
+        b"REDIS0016\x3f\x01k",
         b"REDIS0014\x1c\x01k\x01\x00\x00\x04",
         b"REDIS0014\x1d\x01k",
         b"VALKEY081\x18\x01k",
@@ -111,7 +111,7 @@ fn an_error_names_the_offset_and_the_key() {
         [
             "key \"doc\" at offset 23: version 5 of the module type ReJSON-RL is not supported",
             "at offset 12: it is truncated",
-            "key \"k\" at offset 12: type 35 of Redis's RDB format 16 is not supported",
+            "key \"k\" at offset 12: type 63 of Redis's RDB format 16 is not supported",
             "key \"k\" at offset 16: it is corrupt: an element of an array has an unknown tag",
             "key \"k\" at offset 12: type 29 of Redis's RDB format 14 is not supported",
             "key \"k\" at offset 12: type 24 of Valkey's RDB format 81 is not supported",
