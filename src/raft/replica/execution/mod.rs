@@ -3,7 +3,8 @@
 //!
 //! Group commit: a round executes all queued jobs, so that they share an entry, a sync and a
 //! message to each follower. On a saturated CPU, the entry stays open for a few more rounds
-//! ([`BatchWindow`]). Rounds are pipelined: the next one doesn't wait for the commit.
+//! ([`BatchWindow`]). On a slow disk, it may wait for the clients of the last one ([`Cohorts`]).
+//! Otherwise rounds are pipelined: the next one doesn't wait for the commit.
 //!
 //! Most jobs take microseconds, and run in this task. One that takes longer is rolled back, and
 //! runs again on another thread, so that reads and connections need not wait for it.
@@ -19,6 +20,7 @@
 //!     no batch is in flight    batch is proposed
 //! ```
 
+mod cohorts;
 mod parked;
 mod unlogged;
 mod waiter;
@@ -38,6 +40,7 @@ use openraft::async_runtime::watch::{WatchReceiver, WatchSender};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use sagedb_base::limits::{BATCH_COMMANDS_MAX, REQUEST_TIMEOUT_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::WakeFilter;
@@ -61,6 +64,7 @@ use crate::executor::{Executed, Executor, Inputs, Job, Woken};
 use crate::raft::adapter::type_config::{ResultCallback, TypeConfig};
 use crate::raft::replica::Replica;
 use crate::raft::replica::chain::{Chain, ChainState};
+use crate::raft::replica::execution::cohorts::Cohorts;
 use crate::raft::replica::execution::parked::{ParkedJobs, PendingJob};
 use crate::raft::replica::execution::waiter::{AnswerSender, BatchWaiter, JobResult};
 use crate::raft::replica::proposals::{
@@ -97,6 +101,9 @@ struct ExecutionTask {
     replica: Replica,
     executor: Executor,
     window: BatchWindow,
+    cohorts: Arc<Mutex<Cohorts>>,
+    /// The clients that have joined a batch in this round.
+    arrivals: usize,
     /// The batches in flight. The channel is not tokio's `watch`, which wakes receivers in an order
     /// that a simulation can't repeat.
     chain: WatchSenderOf<TypeConfig, Chain>,
@@ -136,6 +143,8 @@ pub(crate) async fn run(replica: Replica, queues: JobQueues<mpsc::Receiver<Queue
             .with_samples(replica.workload.samples.clone())
             .with_pollers(Arc::<Mailboxes>::clone(&replica.mailboxes)),
         window: BatchWindow::new(Policy::ENTRIES, Arc::clone(&replica.counters.proposals)),
+        cohorts: Arc::default(),
+        arrivals: 0,
         chain: new_chain(),
         waiters: VecDeque::new(),
         parked: ParkedJobs::default(),
@@ -238,6 +247,9 @@ impl ExecutionTask {
         &mut self,
         mut is_saturated: impl FnMut() -> bool,
     ) -> Result<Phase, Stopped> {
+        if let Some(until) = self.wait_for_cohort() {
+            return Ok(Phase::Batching { until });
+        }
         if let Some(delay) = self.delay_for_txns(&mut is_saturated) {
             let now = tokio::time::Instant::now();
             let mut until = now + delay;
@@ -268,6 +280,20 @@ impl ExecutionTask {
         self.executor.release_tip();
         self.chain = new_chain();
         Ok(Phase::Idle)
+    }
+
+    /// Until when the batch should wait for the clients of earlier ones.
+    fn wait_for_cohort(&mut self) -> Option<tokio::time::Instant> {
+        if self.arrivals == 0 && self.waiters.is_empty() {
+            return None;
+        }
+        let now = tokio::time::Instant::now();
+        let mut cohorts = self.cohorts.lock();
+        cohorts.record_arrivals(mem::take(&mut self.arrivals), now);
+
+        // Parked jobs and readers may be waiting for a transaction in the batch.
+        let is_urgent = !self.parked.jobs.is_empty() || self.replica.state.has_txn_waiters();
+        if is_urgent || self.waiters.is_empty() { None } else { cohorts.wait_until(now) }
     }
 
     /// How long the batch may wait, so that it shares an entry with a cross-shard transaction.
@@ -583,6 +609,8 @@ impl ExecutionTask {
     }
 
     fn wait_for_batch(&mut self, waiter: BatchWaiter) {
+        self.arrivals += waiter.clients;
+
         // The commands that a job wakes can be in later batches than the job.
         let position = self.waiters.partition_point(|earlier| earlier.index <= waiter.index);
         self.waiters.insert(position, waiter);
@@ -697,7 +725,10 @@ impl ExecutionTask {
     /// itself be waiting for the chain, or for a slow job.
     fn on_result(&self, batch: &Batch, waiters: Vec<BatchWaiter>) -> ResultCallback<BatchResult> {
         let Batch { id, index, .. } = *batch;
-        let in_flight = self.window.track(waiters.iter().map(|waiter| waiter.clients).sum());
+        let clients = waiters.iter().map(|waiter| waiter.clients).sum();
+        let in_flight = self.window.track(clients);
+        let (cohorts, proposed) = (Arc::clone(&self.cohorts), tokio::time::Instant::now());
+        cohorts.lock().record_proposal(self.replica.storage.wal.sync_time(), proposed);
         let chain = self.chain.clone();
         // The replica owns Raft, which owns the callback.
         let replica = Arc::downgrade(&self.replica.0);
@@ -715,6 +746,7 @@ impl ExecutionTask {
             });
             replica.long_results.settle(id, verdict.as_ref().ok().copied());
             drop(in_flight);
+            cohorts.lock().record_answers(clients, proposed, tokio::time::Instant::now());
 
             for BatchWaiter { index, result, is_spanning, sender, .. } in waiters {
                 let answer = match &verdict {
