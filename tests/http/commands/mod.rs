@@ -258,6 +258,9 @@ async fn without_a_quorum_each_command_gets_an_error_that_is_true() {
     let mut world = World::new();
     let mut nodes = nodes(&mut world, 3, &[]).await;
     let url = nodes[0].url.clone();
+
+    // A node must have read the users before it answers any command.
+    post(&world, &url, "/", json!(["PING"])).await.expect(200);
     nodes[1].kill();
     nodes[2].kill();
     until("the node is isolated", async || {

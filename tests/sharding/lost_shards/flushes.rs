@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use super::unfinished::hand_over;
-use super::{KEYS, cluster, fence, lose, replace};
+use super::{KEYS, cluster, cluster_with, fence, lose, replace};
 use crate::common::group::Group;
 use crate::common::resp::connect;
 use crate::common::until::until;
@@ -15,7 +15,8 @@ use crate::sharding::key_in;
 /// from the directory of its leader or of a follower. Returns the reply of `DBSIZE`.
 async fn lose_decision(has_decision: bool) -> String {
     let mut world = World::new();
-    let ([mut red, mut green], coordinator) = cluster(&mut world, [3, 3]).await;
+    // A flush first reads the catalog, which a leader without followers serves only under a lease.
+    let ([mut red, mut green], coordinator) = cluster_with(&mut world, [3, 3], &["--lease-reads"]).await;
     let url = &coordinator.url;
 
     // The shard with the lower id decides.

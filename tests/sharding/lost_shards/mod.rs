@@ -31,9 +31,14 @@ const KEYS: u32 = 60;
 /// Groups named red, green and blue that archive, and a coordinator. Red is the home group. The key
 /// `k<n>` has the value n.
 async fn cluster<const N: usize>(world: &mut World, sizes: [usize; N]) -> ([Group; N], Node) {
+    cluster_with(world, sizes, &[]).await
+}
+
+/// The same with more flags for the replicas.
+async fn cluster_with<const N: usize>(world: &mut World, sizes: [usize; N], flags: &[&str]) -> ([Group; N], Node) {
     let mut groups = std::array::from_fn(|at| {
         let name = ["red", "green", "blue"][at];
-        world.group(name, sizes[at], &["--id", name, "--archive", "archive"])
+        world.group(name, sizes[at], &[&["--id", name, "--archive", "archive"], flags].concat())
     });
     groups.iter_mut().for_each(Group::start_all);
     let coordinator = world.start_coordinator(&groups).await;

@@ -1,12 +1,14 @@
 //! The commands that move members to another sorted set, with their scores.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::members::{ScoredMember, scored};
 use super::ranges::{self, By};
 use crate::Keyspace;
 use crate::collections::{Element, Score, SortedSet, SortedSetMutation};
-use crate::commands::common::{at_least, distinct};
+use crate::commands::common::at_least;
 use crate::event::KeyEvent;
 use crate::key::Key;
 use crate::redis::args::Args;
@@ -62,13 +64,19 @@ pub(super) fn zmovemember(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<
 
     let Some(set) = db.get::<SortedSet>(&source)? else { return Ok(Reply::NilArray) };
     let other = db.get::<SortedSet>(&target)?;
-    let names = distinct(db, names, |member| {
-        let exists = other.is_some_and(|other| other.score(member).is_some());
-        if exists { !only_new } else { !only_existing }
-    })?;
 
-    let members = names.iter().filter_map(|member| Some((&**member, set.score(member)?)));
-    MovedMembers::collect(db, members)?.apply(db, &source, &target, KeyEvent::Zrem)
+    // The reply has the members in the order of the arguments.
+    let mut seen = BTreeSet::new();
+    let mut members = Vec::new();
+    for name in names {
+        db.budget.step(name.len())?;
+        let exists = other.is_some_and(|other| other.score(name).is_some());
+        let may_move = if exists { !only_new } else { !only_existing };
+        if let Some(score) = set.score(name).filter(|_| may_move && seen.insert(name)) {
+            members.push((&name[..], score));
+        }
+    }
+    MovedMembers::collect(db, members.into_iter())?.apply(db, &source, &target, KeyEvent::Zrem)
 }
 
 fn parse_members<'a>(args: &mut Args<'a>) -> Result<&'a [Bytes]> {
