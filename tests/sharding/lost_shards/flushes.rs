@@ -16,7 +16,8 @@ use crate::sharding::key_in;
 async fn lose_decision(has_decision: bool) -> String {
     let mut world = World::new();
     // A flush first reads the catalog, which a leader without followers serves only under a lease.
-    let ([mut red, mut green], coordinator) = cluster_with(&mut world, [3, 3], &["--lease-reads"]).await;
+    let ([mut red, mut green], coordinator) =
+        cluster_with(&mut world, [3, 3], &["--lease-reads"]).await;
     let url = &coordinator.url;
 
     // The shard with the lower id decides.

@@ -35,7 +35,11 @@ async fn cluster<const N: usize>(world: &mut World, sizes: [usize; N]) -> ([Grou
 }
 
 /// The same with more flags for the replicas.
-async fn cluster_with<const N: usize>(world: &mut World, sizes: [usize; N], flags: &[&str]) -> ([Group; N], Node) {
+async fn cluster_with<const N: usize>(
+    world: &mut World,
+    sizes: [usize; N],
+    flags: &[&str],
+) -> ([Group; N], Node) {
     let mut groups = std::array::from_fn(|at| {
         let name = ["red", "green", "blue"][at];
         world.group(name, sizes[at], &[&["--id", name, "--archive", "archive"], flags].concat())
