@@ -2,9 +2,9 @@
 //!
 //! Clients that wait for each reply form two cohorts, and each waits for the other's sync before
 //! its own. If a batch waits until the previous one is committed and its clients are back, the
-//! cohorts merge, and a write takes one sync. That pays only if they return within a part of a sync,
+//! cohorts merge, and a write takes one sync. That pays only if they return within part of a sync,
 //! and if commits consist mostly of syncs. So a batch waits only after that has been so for many
-//! batches in a row. Clients that pause, are far away, or write at random times never show that.
+//! batches in a row. Clients that pause, are far away, or write at random times seldom show that.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ impl Cohorts {
         let others = |(batches, newest)| (batches > 1).then_some((batches - 1, newest));
         self.in_flight = self.in_flight.and_then(others);
 
-        self.give_up_on_late_clients(now);
+        self.time_out_late_clients(now);
         if now - proposed > self.sync_time * COMMIT_SYNCS_MAX {
             self.end_streak();
         } else if clients > 0 {
@@ -71,7 +71,7 @@ impl Cohorts {
 
     /// Records that the writes of this many clients have joined the open batch.
     pub(super) fn record_arrivals(&mut self, clients: usize, now: Instant) {
-        self.give_up_on_late_clients(now);
+        self.time_out_late_clients(now);
         if let Some((away, since)) = self.away {
             self.away = (away > clients).then(|| (away - clients, since));
             self.streak = self.streak.saturating_add(self.away.is_none().into());
@@ -98,7 +98,7 @@ impl Cohorts {
         self.sync_time * 2 / 3
     }
 
-    fn give_up_on_late_clients(&mut self, now: Instant) {
+    fn time_out_late_clients(&mut self, now: Instant) {
         if self.away.is_some_and(|(_, since)| now > since + self.return_time_max()) {
             self.end_streak();
         }

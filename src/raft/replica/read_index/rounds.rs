@@ -48,14 +48,14 @@ pub(crate) async fn run<F>(
     let mut rounds = FuturesUnordered::new();
     let mut next_start = Instant::now();
     let mut gap = GAP_MIN;
-    let has_room = |rounds| rounds < ROUNDS_MAX as usize;
+    let is_below_limit = |rounds| rounds < ROUNDS_MAX as usize;
     loop {
-        let room = REQUESTS_IN_FLIGHT_MAX - waiting.len();
-        let may_overlap = !waiting.is_empty() && has_room(rounds.len());
+        let capacity = REQUESTS_IN_FLIGHT_MAX - waiting.len();
+        let may_overlap = !waiting.is_empty() && is_below_limit(rounds.len());
         tokio::select! {
             biased;
             Some(took) = rounds.next() => gap = GAP_MIN.max(took / ROUNDS_MAX),
-            count = queue.recv_many(&mut waiting, room), if room > 0 => {
+            count = queue.recv_many(&mut waiting, capacity), if capacity > 0 => {
                 if count == 0 {
                     return;
                 }
@@ -64,7 +64,7 @@ pub(crate) async fn run<F>(
         }
 
         let now = Instant::now();
-        if !rounds.is_empty() && (now < next_start || !has_room(rounds.len())) {
+        if !rounds.is_empty() && (now < next_start || !is_below_limit(rounds.len())) {
             continue;
         }
 
