@@ -192,7 +192,7 @@ def test_a_bucket_with_a_private_ca_and_object_lock_names_its_cure_and_then_work
         proxy.socket = context.wrap_socket(proxy.socket, server_side=True)
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         processes.env |= proxy.environment() | {"AWS_ENDPOINT": f"https://127.0.0.1:{proxy.server_port}"}
-        [node] = cluster.start("--archive", "s3://backups/strict", "--archive-retention", "2s", count=1)
+        [node] = cluster.start("--archive", "s3://backups/strict", "--archive-retention", "4s", count=1)
 
         for cure, value in [("AWS_CA_BUNDLE", "ca.pem"), ("AWS_CHECKSUM_ALGORITHM", "sha256")]:
             until(f"`sage status` names {cure}", lambda cure=cure: cure in node.sage("status"), 90)
