@@ -5,9 +5,11 @@ import json
 import os
 import random
 import ssl
+import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime
 
 import pytest
@@ -204,6 +206,37 @@ def test_a_bucket_with_a_private_ca_and_object_lock_names_its_cure_and_then_work
         until_restorable(node)
         until("retention deletes", lambda: node.redis("incr", "n") and proxy.counts["DELETE"] > 0, 90)
         proxy.shutdown()
+
+
+@contextmanager
+def hanging_mount(directory):
+    """Covers a directory with a FUSE file system that never answers. Needs root."""
+    with open("/dev/fuse", "r+b", buffering=0) as device:
+        options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0"
+        mount = ["mount", "--internal-only", "-t", "fuse", "-o", options, "hanging", directory]
+        subprocess.run(mount, pass_fds=[device.fileno()], check=True)
+        try:
+            yield
+        finally:
+            # Closing the device ends the calls that hang.
+            device.close()
+            subprocess.run(["umount", "--lazy", directory], check=True)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a mount needs root")
+def test_a_node_restarts_and_serves_while_the_mount_of_its_archive_hangs(cluster, processes):
+    mount = processes.directory / "mount"
+    mount.mkdir()
+    [node] = cluster.start("--archive", str(mount / "archive"), count=1)
+    until_restorable(node)
+    node.kill()
+
+    with hanging_mount(mount):
+        node.start()
+        node.until_ready()
+        assert node.redis("set", "key", "value") == "OK"
+        until("`sage status` warns", lambda: "WARNING" in node.sage("status"), 90)
+    until_restorable(node)
 
 
 def test_each_fault_gives_a_warning_and_an_alert(processes, proxy, subtests):
