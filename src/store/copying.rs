@@ -23,6 +23,7 @@ use sagedb_types::key::Key;
 use sagedb_types::ring::ranges::contains;
 
 use crate::store::dedup::record::KeyRecord;
+use crate::store::map::key_of;
 use crate::store::state::State;
 
 /// Reads the keys of some ranges from successive states of a group.
@@ -170,9 +171,14 @@ impl Copying {
         let mut visits_left = LOOKED_KEYS_MAX;
         let chunks_max = if self.is_first_pass() { self.first_pass_items } else { MOVED_ITEMS_MAX };
 
+        let map = self.state.map.clone();
+        let last =
+            if let Some(Bound::Excluded(last)) = &self.first_pass { Some(last) } else { None };
+        let mut unvisited = map.texts_after(last);
+
         // Fill the part with chunks. The first chunk is taken whatever its size.
         while let Some((key, mut chunks)) =
-            self.current.take().or_else(|| self.next_key(&mut visits_left))
+            self.current.take().or_else(|| self.next_key(&mut unvisited, &mut visits_left))
         {
             let size = |chunk: &Chunk| (key.as_bytes().len() + chunk.bytes()) as u64;
             while let Some(chunk) = chunks.next_if(|chunk| {
@@ -209,16 +215,22 @@ impl Copying {
     }
 
     /// The next key of the first pass or, once that is complete, the next changed key. The first
-    /// pass visits at most `visits_left` keys.
-    fn next_key(&mut self, visits_left: &mut usize) -> Option<(Key, Peekable<Chunks>)> {
-        if let Some(from) = self.first_pass.clone() {
-            let last = if let Bound::Excluded(last) = &from { Some(last) } else { None };
-            for stored in self.state.map.after(last) {
+    /// pass takes at most `visits_left` keys from `unvisited`.
+    fn next_key<'a>(
+        &mut self,
+        unvisited: &mut impl Iterator<Item = &'a str>,
+        visits_left: &mut usize,
+    ) -> Option<(Key, Peekable<Chunks>)> {
+        if self.first_pass.is_some() {
+            let partitioner = self.state.partitioner();
+            for text in unvisited {
                 *visits_left = visits_left.checked_sub(1)?;
-                self.first_pass = Some(Bound::Excluded(stored.key.clone()));
-                if contains(&self.ranges.0, self.state.token(&stored.key)) {
-                    let chunks = Chunks::new(None, Some(stored.item()));
-                    return Some((stored.key, chunks.peekable()));
+                let is_moved = contains(&self.ranges.0, partitioner.token_of_text(text));
+                if is_moved || *visits_left == 0 {
+                    let key = key_of(text);
+                    self.first_pass = Some(Bound::Excluded(key.clone()));
+                    let item = is_moved.then(|| self.state.map.get(&key))?;
+                    return Some((key, Chunks::new(None, item).peekable()));
                 }
             }
             self.first_pass = None;

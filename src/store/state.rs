@@ -499,7 +499,7 @@ impl State {
 
     /// The highest version of any key, with or without a value. Takes O(n) of the keys.
     pub(crate) fn highest_version(&self) -> Version {
-        let versions = self.map.after(None).map(|stored| stored.header.version);
+        let versions = self.map.range(0..self.map.len()).map(|stored| stored.header.version);
         versions.fold(self.version_floor, Version::max)
     }
 

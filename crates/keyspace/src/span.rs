@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::key::Key;
+use crate::tree::compare;
 
 /// A range of keys, ordered by their bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -82,7 +83,9 @@ impl Span {
 
     /// Whether the span contains `key`.
     pub fn holds(&self, key: &Key) -> bool {
-        *self.from <= *key.as_bytes() && self.to.as_ref().is_none_or(|to| key.as_bytes() < to)
+        let key = key.as_bytes();
+        compare(&self.from, key).is_le()
+            && self.to.as_ref().is_none_or(|to| compare(key, to).is_lt())
     }
 
     /// Whether a key can be in both spans.

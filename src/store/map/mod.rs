@@ -163,10 +163,13 @@ impl Map {
         self.records.range(ranks).map(|record| self.stored(record))
     }
 
-    /// The keys above `last`, or all keys.
-    pub fn after(&self, last: Option<&Key>) -> impl Iterator<Item = Stored<'_>> + use<'_> {
+    /// The texts of the keys above `last`, or of all keys, for a scan that skips most of them.
+    pub(in crate::store) fn texts_after(
+        &self,
+        last: Option<&Key>,
+    ) -> impl Iterator<Item = &str> + use<'_> {
         let start = last.map_or(0, |last| rank_after(&self.records, last.as_bytes()));
-        self.range(start..usize::MAX)
+        self.records.scan(start).map(|record| str::from_utf8(record.name).expect("keys are UTF-8"))
     }
 
     /// All keys.
@@ -176,7 +179,7 @@ impl Map {
 
     /// All keys with their items.
     pub fn items(&self) -> impl Iterator<Item = (Key, Item)> {
-        self.after(None).map(|stored| (stored.key.clone(), stored.item()))
+        self.range(0..self.len()).map(|stored| (stored.key.clone(), stored.item()))
     }
 
     /// As [`Map::items`], but releases each item that it has returned, and the indexes at once. So
@@ -193,7 +196,7 @@ impl Map {
     /// Removes the first keys, if there are any. Updates neither the totals nor the indexes.
     fn take_first_items(&mut self) -> Option<Vec<(Key, Item)>> {
         let mut items = Vec::with_capacity(RELEASED_RUN);
-        for Record { name, value: packed } in self.records.range(0..RELEASED_RUN) {
+        for Record { name, value: packed } in self.records.scan(0).take(RELEASED_RUN) {
             let key = key_of(name);
             let item = match packed {
                 [] => {
@@ -552,7 +555,8 @@ fn small_header(packed: &[u8]) -> Option<ItemHeader> {
     if packed.is_empty() { None } else { Some(ItemHeader::unpack(packed)) }
 }
 
-fn key_of(name: &[u8]) -> Key {
+/// The key with a name from the map.
+pub(in crate::store) fn key_of(name: impl AsRef<[u8]>) -> Key {
     Key::new(name).expect("the map has only valid keys")
 }
 

@@ -183,8 +183,8 @@ pub fn is_kept(key: &Key) -> bool {
 }
 
 /// The token in a staging key; `None` for any other key.
-pub fn staging_token(key: &Key) -> Option<u64> {
-    let digits = key.as_str().strip_prefix(STAGING).filter(|rest| rest.len() == STAGING_DIGITS)?;
+pub fn staging_token(key: &(impl AsRef<str> + ?Sized)) -> Option<u64> {
+    let digits = key.as_ref().strip_prefix(STAGING).filter(|rest| rest.len() == STAGING_DIGITS)?;
     u64::from_str_radix(digits.get(..16)?, 16).ok()
 }
 
@@ -194,8 +194,8 @@ pub fn staging_keys() -> Span {
 }
 
 /// Whether a key belongs to SageDB itself, and not to a client.
-pub fn is_internal(key: &Key) -> bool {
-    key.as_str().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
+pub fn is_internal(key: &(impl AsRef<str> + ?Sized)) -> bool {
+    key.as_ref().starts_with(escape(INTERNAL)) || staging_token(key).is_some()
 }
 
 /// Whether a text begins with a key of [`internal`].
@@ -276,8 +276,8 @@ pub fn show(key: &Key) -> String {
 }
 
 /// As [`name`], but a plain name is borrowed.
-pub fn split(key: &Key) -> (u8, Cow<'_, [u8]>) {
-    let text = key.as_str();
+pub fn split(key: &(impl AsRef<str> + ?Sized)) -> (u8, Cow<'_, [u8]>) {
+    let text = key.as_ref();
     if is_plain(text) {
         return (0, text.as_bytes().into());
     }

@@ -48,6 +48,9 @@ pub const PREFETCHED_MAX: usize = 16;
 /// count: on a server it is slow, and shared with other machines.
 const PREFETCHED_BYTES_MIN: usize = 8 * 1024 * 1024;
 
+/// [`Tree::scan`] loads the leaves of this many records together.
+const SCANNED_RUN: usize = 128;
+
 /// Callers of [`Tree::append`] buffer at most this many records.
 pub const APPENDED_RUN: usize = 1024;
 
@@ -146,6 +149,16 @@ impl Tree {
     /// The records with these ranks, as far as they exist.
     pub fn range(&self, ranks: Range<usize>) -> Records<'_> {
         Records { root: self.0.as_ref(), ranks: self.clamp(ranks), leaves: [None; 2] }
+    }
+
+    /// The records from this rank on, for a long scan. It loads several leaves into the processor's
+    /// cache at a time, so that their misses overlap.
+    pub fn scan(&self, start: usize) -> impl Iterator<Item = Record<'_>> {
+        (start..self.len()).step_by(SCANNED_RUN).flat_map(|first| {
+            let ranks = first..first + SCANNED_RUN;
+            black_box(self.0.as_ref().map(|root| root.touch_leaves(ranks.clone())));
+            self.range(ranks)
+        })
     }
 
     /// Adds a record to a sorted tree, or replaces the one with its name.

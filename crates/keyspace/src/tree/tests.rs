@@ -55,6 +55,7 @@ fn owned<'a>(records: impl IntoIterator<Item = Record<'a>>) -> Vec<Owned> {
 fn assert_equal(tree: &Tree, model: &[Owned]) {
     tree.0.iter().for_each(Node::assert_valid);
     assert!(owned(tree) == model && owned(tree.iter().rev()).iter().eq(model.iter().rev()));
+    assert!(owned(tree.scan(model.len() / 3)) == model[model.len() / 3..]);
 }
 
 fn reallocate(tree: &mut Tree, kib: usize) {

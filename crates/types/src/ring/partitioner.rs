@@ -74,10 +74,15 @@ impl Partitioner {
     /// The token of a key. A slot depends on the bytes that a Redis client sends, not on its
     /// database.
     pub fn token(&self, key: &Key) -> Token {
+        self.token_of_text(key.as_str())
+    }
+
+    /// The same for the text of a key.
+    pub fn token_of_text(&self, key: &str) -> Token {
         if let Some(token) = names::staging_token(key) {
             return Token(token);
         }
-        let Some(rules) = self.rules() else { return Token::sha256(key.hash_part()) };
+        let Some(rules) = self.rules() else { return Token::sha256(hash_part(key.as_bytes())) };
         let (_, name) = names::split(key);
         let is_exempt = || hash_part(&name).len() < name.len() || names::is_internal(key);
         let prefix = rules.iter().find_map(|rule| rule.prefix_of(&name)).filter(|_| !is_exempt());

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use keyspace::chunk::{Chunk, CorruptChunks};
 use keyspace::effect::Predecessors;
+use keyspace::tree::PREFETCHED_MAX;
 use sagedb_base::invariant;
 use sagedb_base::limits::{DELETED_KEYS_MAX, GROUPS_MAX, LOOKED_KEYS_MAX};
 use sagedb_base::planted::{self, Bug};
@@ -34,7 +35,7 @@ use sagedb_types::ring::hash::HashRange;
 use sagedb_types::ring::ranges::{contains, difference, intersection, union};
 
 use crate::store::lost::Lost;
-use crate::store::map::Stored;
+use crate::store::map::key_of;
 use crate::store::state::State;
 
 /// Applies one step, or refuses it. A refused step changes nothing, except that a refused `Copy`
@@ -215,12 +216,7 @@ fn copy(
         return Err(Refusal::NotNow);
     }
 
-    for (key, item) in items {
-        match item {
-            Some(item) => drop(state.map.insert(&key, item)),
-            None => state.map.remove(&key),
-        }
-    }
+    store(state, items);
     incoming.parts += 1;
     incoming.keys += copied.keys();
 
@@ -248,6 +244,20 @@ fn copy(
     Ok(())
 }
 
+/// Stores the result of [`assemble`].
+fn store(state: &mut State, items: BTreeMap<Key, Option<Item>>) {
+    let mut items = items.into_iter().collect::<Vec<_>>().into_iter();
+    while !items.as_slice().is_empty() {
+        state.map.prefetch(items.as_slice().iter().map(|(key, _)| key.as_bytes()));
+        for (key, item) in items.by_ref().take(PREFETCHED_MAX) {
+            match item {
+                Some(item) => drop(state.map.insert(&key, item)),
+                None => state.map.remove(&key),
+            }
+        }
+    }
+}
+
 /// The part for a salvaged state: it deletes each key whose chunks build on a lost item.
 fn without_lost(lost: &mut Lost, copied: &Copied) -> Copied {
     let mut copied = copied.clone();
@@ -268,8 +278,13 @@ fn assemble(
 ) -> Result<BTreeMap<Key, Option<Item>>, CorruptChunks> {
     let mut items = BTreeMap::new();
     for (key, chunk) in &copied.chunks {
-        // A chunk builds on earlier chunks of its key: in this part, or already in the map.
-        let before = items.remove(key).unwrap_or_else(|| state.map.get(key));
+        // A chunk may build on earlier chunks of its key: in this part, or already in the map.
+        let before = match chunk {
+            Chunk::Delete | Chunk::Put(_) | Chunk::Begin(_) => None,
+            Chunk::Mutate(_) | Chunk::End { .. } => {
+                items.remove(key).unwrap_or_else(|| state.map.get(key))
+            }
+        };
         let mut item = chunk.apply(before)?;
 
         // Convert the expiry of a complete item to this group's time.
@@ -364,13 +379,14 @@ pub(super) fn delete_some(state: &mut State) {
 
     // The map is ordered by key and not by token, so all keys must be scanned. Each entry continues
     // the scan for a limited number of keys.
-    let mut keys = state.map.after(moves.deleted_up_to.as_ref());
+    let mut keys = state.map.texts_after(moves.deleted_up_to.as_ref());
+    let partitioner = state.partitioner();
     let mut deletions = Vec::new();
     let mut last = None;
-    for Stored { key, .. } in keys.by_ref().take(LOOKED_KEYS_MAX) {
-        last = Some(key.clone());
-        if contains(&moves.to_delete.0, state.token(&key)) {
-            deletions.push(key);
+    for key in keys.by_ref().take(LOOKED_KEYS_MAX) {
+        last = Some(key);
+        if contains(&moves.to_delete.0, partitioner.token_of_text(key)) {
+            deletions.push(key_of(key));
             if deletions.len() == DELETED_KEYS_MAX {
                 break;
             }
@@ -378,7 +394,7 @@ pub(super) fn delete_some(state: &mut State) {
     }
 
     // The deletion is complete when the scan has reached the end of the map.
-    moves.deleted_up_to = if keys.next().is_some() { last } else { None };
+    moves.deleted_up_to = if keys.next().is_some() { last.map(key_of) } else { None };
     drop(keys);
     if moves.deleted_up_to.is_none() {
         moves.to_delete = Ranges::default();

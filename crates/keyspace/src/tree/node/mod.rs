@@ -129,6 +129,21 @@ impl Node {
         }
     }
 
+    /// The same for all leaves with these ranks.
+    pub(super) fn touch_leaves(&self, ranks: Range<usize>) -> usize {
+        let Self::Branch(branch) = self else { return self.touch() };
+        let (first, mut start) = branch.child_at(ranks.start);
+        let mut sum = 0;
+        for child in &branch.children[first..] {
+            if start >= ranks.end {
+                break;
+            }
+            sum ^= child.node.touch_leaves(ranks.start.saturating_sub(start)..ranks.end - start);
+            start += child.len;
+        }
+        sum
+    }
+
     /// The leaf with an existing rank, and the rank of its first record.
     pub(super) fn leaf_at(&self, rank: usize) -> (usize, &Leaf) {
         match self {
