@@ -6,7 +6,7 @@ use std::io::Read;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use keyspace::collections::Collection;
-use keyspace::rdb::{self, FileReader, FileWriter, RdbRecord};
+use keyspace::rdb::{self, FileWriter, RdbRecord};
 use keyspace::redis::names;
 use sagedb_base::limits::VALUE_BYTES_MAX;
 use sagedb_protocol::backup::parse_line;
@@ -17,6 +17,7 @@ use sagedb_types::kv::write::Restored;
 use sagedb_types::value::Value;
 
 use crate::foreign::{ADVICE, BLESS_WARNING, ForeignKeys};
+use crate::sorted::SortedReader;
 
 /// A key for a message.
 pub(super) fn show_key(database: u8, name: &[u8]) -> String {
@@ -57,7 +58,7 @@ pub fn import(
     foreign_keys: ForeignKeys,
     mut each: impl FnMut(&Key, Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut reader = FileReader::new(file)?;
+    let mut reader = SortedReader::new(file)?;
     let mut libraries = Vec::new();
     let mut ts = default_ts;
     let item = |value, ts, expires: Option<TimestampMs>| Item {
@@ -95,8 +96,8 @@ pub fn import(
         }
     }
 
-    if reader.blessed_keys() > 0 {
-        tracing::warn!(keys = reader.blessed_keys(), "{BLESS_WARNING}");
+    if reader.file.blessed_keys() > 0 {
+        tracing::warn!(keys = reader.file.blessed_keys(), "{BLESS_WARNING}");
     }
     if !libraries.is_empty() {
         let payload = rdb::dump_libraries(libraries.iter().map(Bytes::as_ref));

@@ -30,6 +30,7 @@ mod indexes;
 mod load;
 mod probe;
 mod progress;
+mod sorted;
 mod source;
 mod target;
 

@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use super::convert::{checked_key, show_key};
 use super::foreign::{ADVICE, BLESS_WARNING, ForeignKeys};
 use super::progress::SourceCounters;
+use super::sorted::SortedReader;
 use super::target::{ImportTxn, Importer};
 use super::{BATCH_BYTES, BATCH_COMMANDS};
 
@@ -122,7 +123,7 @@ fn read(
     attempt: &str,
     batches: &mpsc::Sender<(Vec<ImportTxn>, u64)>,
 ) -> anyhow::Result<()> {
-    let mut reader = FileReader::new(BufReader::new(file))?;
+    let mut reader = SortedReader::new(BufReader::new(file))?;
     let mut batch = Vec::new();
     let mut bytes = 0;
     let mut keys = 0;
