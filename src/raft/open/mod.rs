@@ -168,6 +168,7 @@ impl Replica {
             pop_timers: Mutex::default(),
             renewals: Renewals::default(),
             reads,
+            nearest_quorum: Mutex::default(),
             requests: 0.into(),
             workload: Workload::default(),
             inline_reads: Semaphore::new(Handle::current().metrics().num_workers()),

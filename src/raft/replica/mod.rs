@@ -50,6 +50,7 @@ use crate::raft::replica::group::RaftGroup;
 use crate::raft::replica::metrics::ReplicaCounters;
 use crate::raft::replica::options::ReplicaOptions;
 use crate::raft::replica::proposals::{JobQueues, QueuedJob};
+use crate::raft::replica::read_index::nearest::NearestQuorum;
 use crate::raft::replica::read_index::rounds::ReadWaiter;
 use crate::raft::replica::siblings::Siblings;
 use crate::raft::replica::standing::RingStanding;
@@ -96,6 +97,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) renewals: Renewals,
     /// Reads that wait for the next `ReadIndex` round.
     pub(crate) reads: mpsc::Sender<ReadWaiter>,
+    pub(crate) nearest_quorum: Mutex<NearestQuorum>,
     /// The number of client requests in flight.
     pub(crate) requests: AtomicUsize,
     /// A permit for each worker thread. Reads queue here, instead of filling the runtime's queue.

@@ -9,6 +9,7 @@
 //! 3. Raft's `ReadIndex` (thesis §6.4), in the same round. That also works during a change of the
 //!    leader or the members, and before the upgrade to version 7 is finalized.
 
+pub(crate) mod nearest;
 pub(crate) mod rounds;
 
 use std::pin::pin;
@@ -29,6 +30,7 @@ use sagedb_types::error::Error;
 use sagedb_types::ids::{Index, Vote};
 use sagedb_types::ring::topology::Member;
 use sagedb_types::timeouts::distance;
+use tokio::time::sleep;
 
 use crate::raft::adapter::type_config::TypeConfig;
 use crate::raft::replica::Replica;
@@ -155,7 +157,11 @@ impl Replica {
         });
         drop(state);
 
+        let nearest = self.nearest_quorum.lock().clone();
         let ask = async |Member { node, url }| {
+            if let Some(delay) = nearest.delay(node) {
+                sleep(delay).await;
+            }
             let peer = self.group.peers.get(node, &url).ok()?;
             match peer.call(&Request::Confirm, deadline).await {
                 Ok(Response::Confirmed(vote)) => Some(Confirmation { node, vote }),
@@ -170,6 +176,7 @@ impl Replica {
             let index =
                 self.if_readable(|state| self.group.lease.confirmed_index(state, &confirmations));
             if index.is_some() {
+                self.nearest_quorum.lock().record(confirmations.iter().map(|given| given.node));
                 return index;
             }
         }
