@@ -35,6 +35,10 @@ use crate::store::wal::shared_state::{
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 
+/// The next segment is prepared early, so that a busy log has time to fill it with zeros. An idle
+/// log never has this many bytes, and needs no second segment.
+const PREPARE_AFTER_BYTES: u64 = 512 * 1024;
+
 /// Writes batches.
 pub(super) struct WalWriter {
     shared: Arc<SharedWal>,
@@ -351,9 +355,10 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Prepares the next segment when the current one is half full.
+    /// Prepares the next segment once the current one has [`PREPARE_AFTER_BYTES`], or is half full.
     fn prepare_next(&mut self) {
-        if self.next.is_none() && self.offset - START >= (self.len - START) / 2 {
+        let threshold = PREPARE_AFTER_BYTES.min((self.len - START) / 2);
+        if self.next.is_none() && self.offset - START >= threshold {
             let number = self.segment.number + 1;
             self.next = Some(NextSegment::start(self.options.clone(), number, self.extension));
         }

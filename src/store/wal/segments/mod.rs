@@ -24,8 +24,8 @@ use crate::store::wal::segments::format::{
 };
 use crate::store::wal::segments::names::Extension;
 
-/// The next segment is filled with zeros in steps of this many bytes, each followed by a sync, so
-/// that the writer's own syncs never wait behind more.
+/// The next segment is filled with zeros in steps of at least this many bytes, each followed by a
+/// sync, so that the writer's own syncs wait behind little.
 const WAL_FILL_STEP_BYTES: usize = 256 * 1024;
 
 /// The size of the first segment of a log, in bytes. It is small, because a new replica waits until

@@ -7,6 +7,7 @@
 
 use std::convert::Infallible;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::time::Duration;
 use std::{io, thread};
 
 use sagedb_types::host;
@@ -18,6 +19,8 @@ use crate::store::wal::segments::{START, Segment, WAL_FILL_STEP_BYTES};
 
 /// After each step, the filling pauses this many times as long as the step took.
 const PAUSE_FACTOR: u32 = 8;
+/// The largest step, in bytes.
+const STEP_BYTES_MAX: u64 = 1024 * 1024;
 
 /// A segment that is being prepared.
 pub(crate) struct NextSegment {
@@ -54,16 +57,43 @@ impl NextSegment {
 /// Writes zeros from the header to the end of the segment, or until `cancelled` is disconnected.
 fn fill(segment: &Segment, cancelled: &Receiver<Infallible>) -> io::Result<()> {
     let end = segment.file.size()?;
-    for offset in (START..end).step_by(WAL_FILL_STEP_BYTES) {
+    let mut steps = Steps::default();
+    let mut offset = START;
+    while offset < end {
         let started = host::now();
-        segment.zero(offset, end.min(offset + WAL_FILL_STEP_BYTES as u64))?;
+        let until = end.min(offset + steps.bytes);
+        segment.zero(offset, until)?;
+        offset = until;
 
-        let pause = (host::now() - started) * PAUSE_FACTOR;
+        let took = host::now() - started;
+        steps.record(took);
+        let pause = took * PAUSE_FACTOR;
         if cancelled.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
             break;
         }
     }
     Ok(())
+}
+
+/// The size of the steps. On a network disk, most of a step's time is the latency of its sync, so
+/// steps grow as long as that hardly makes them slower.
+struct Steps {
+    bytes: u64,
+    fastest: Duration,
+}
+
+impl Default for Steps {
+    fn default() -> Self {
+        Self { bytes: WAL_FILL_STEP_BYTES as u64, fastest: Duration::MAX }
+    }
+}
+
+impl Steps {
+    fn record(&mut self, took: Duration) {
+        self.fastest = self.fastest.min(took);
+        let bytes = if took <= self.fastest * 3 / 2 { self.bytes * 2 } else { self.bytes / 2 };
+        self.bytes = bytes.clamp(WAL_FILL_STEP_BYTES as u64, STEP_BYTES_MAX);
+    }
 }
 
 #[cfg(test)]
@@ -90,6 +120,20 @@ mod tests {
         let file = fs::File::open(segment.path()).unwrap();
         let first_hole = rustix::fs::seek(&file, rustix::fs::SeekFrom::Hole(START)).unwrap();
         assert_eq!([first_hole, segment.file.size().unwrap()], [1 << 20; 2]);
+    }
+
+    #[test]
+    fn steps_grow_only_on_a_disk_whose_latency_dominates() {
+        let largest_step = |latency_us: u64, bytes_per_us: u64| {
+            let mut steps = Steps::default();
+            let sizes = (0..20).map(|_| {
+                steps.record(Duration::from_micros(latency_us + steps.bytes / bytes_per_us));
+                steps.bytes
+            });
+            sizes.max().unwrap()
+        };
+        assert_eq!(largest_step(3000, 1000), STEP_BYTES_MAX);
+        assert_eq!(largest_step(100, 125), 2 * WAL_FILL_STEP_BYTES as u64);
     }
 
     #[test]
