@@ -20,7 +20,7 @@ use axum::http::header::{
     ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
     ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, HOST, ORIGIN, VARY, WWW_AUTHENTICATE,
 };
-use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::Response;
 use sagedb_types::code::Code;
 use sagedb_types::error::WriteOutcome;
@@ -33,6 +33,9 @@ use crate::api::sender::NeedsPassword;
 
 /// How long a browser may remember a preflight, in seconds.
 const PREFLIGHT_SECONDS: &str = "600";
+
+static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
+static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// A value of `--allow-origin`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,9 +85,11 @@ impl Page {
     pub(crate) fn of<B>(request: &Request<B>, allowed: &[AllowedOrigin]) -> Self {
         let headers = request.headers();
         // A link to the console opens it as the user's own page.
-        let follows_link = request.method().is_safe()
-            && headers.get("sec-fetch-dest").is_some_and(|target| target == "document");
-        if follows_link || !is_cross_origin(headers) {
+        let follows_link = || {
+            request.method().is_safe()
+                && headers.get(&SEC_FETCH_DEST).is_some_and(|target| target == "document")
+        };
+        if !is_cross_origin(headers) || follows_link() {
             return Self::Own;
         }
 
@@ -208,7 +213,7 @@ fn names_machine(headers: &HeaderMap) -> bool {
 
 /// Whether a browser has sent this request from a page of another origin.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
-    if let Some(site) = headers.get("sec-fetch-site") {
+    if let Some(site) = headers.get(&SEC_FETCH_SITE) {
         // `none`: the user typed the address.
         return site != "same-origin" && site != "none";
     }

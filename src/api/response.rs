@@ -1,13 +1,13 @@
 //! Successful responses, and the headers that they share.
 
 use std::convert::Infallible;
-use std::fmt::Write;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
 use futures::stream;
+use keyspace::encoding::json::render_number;
 use sagedb_protocol::kv::Acks;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::http::{CONTENT_JSON, HEADER_INDEX, HEADER_LAG, WriteBody};
@@ -18,6 +18,8 @@ use serde::Serialize;
 
 /// The longest `X-Sage-Index`, in bytes. Clients refuse responses with long headers.
 const INDEX_HEADER_BYTES_MAX: usize = 4 * 1024;
+/// Enough for an `ETag`, and for the position of one shard with a usual name, in bytes.
+const SHORT_HEADER_BYTES: usize = 32;
 
 /// A response in JSON. A `503` says when to try again.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
@@ -80,22 +82,30 @@ pub(super) fn no_body() -> Body {
 }
 
 /// Sets a header. Text that is not allowed in headers is left out.
-pub(super) fn set(headers: &mut HeaderMap, name: &HeaderName, text: String) {
-    if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::from(text)) {
+pub(super) fn set(headers: &mut HeaderMap, name: &HeaderName, text: impl AsRef<[u8]>) {
+    if let Ok(value) = HeaderValue::from_bytes(text.as_ref()) {
         headers.insert(name, value);
     }
 }
 
 pub(super) fn set_etag(headers: &mut HeaderMap, version: Version) {
-    set(headers, &ETAG, format!("\"{version}\""));
+    let mut tag = Vec::with_capacity(SHORT_HEADER_BYTES);
+    tag.push(b'"');
+    render_number(version, &mut tag);
+    tag.push(b'"');
+    set(headers, &ETAG, tag);
 }
 
 /// Shows which state of each group was read or written, unless the list is too long for a header.
 pub(super) fn set_index(headers: &mut HeaderMap, at: &[GroupIndex]) {
-    let mut text = String::new();
-    for (number, at) in at.iter().enumerate() {
-        let separator = if number > 0 { ", " } else { "" };
-        write!(text, "{separator}{at}").expect("a String accepts any text");
+    let mut text = Vec::with_capacity(SHORT_HEADER_BYTES);
+    for GroupIndex { group, index } in at {
+        if !text.is_empty() {
+            text.extend_from_slice(b", ");
+        }
+        text.extend_from_slice(group.as_bytes());
+        text.push(b':');
+        render_number(*index, &mut text);
     }
 
     if (1..=INDEX_HEADER_BYTES_MAX).contains(&text.len()) {

@@ -1,15 +1,16 @@
 //! Routers for replicas and coordinators: which handler answers which operation.
 
+use std::convert::Infallible;
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Method, Uri};
 use axum::response::Response;
-use axum::routing::{delete, get, post, put};
+use axum::routing::{delete_service, get_service, post_service, put_service};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sagedb_base::logs::{self, Limit, SlowLines};
@@ -19,6 +20,7 @@ use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::host;
 use sagedb_types::http::PATH_STATUS;
 use sagedb_users::Users;
+use tower_service::Service;
 use tracing::field::display;
 
 use crate::api::commands;
@@ -168,75 +170,21 @@ impl Routes {
         )
     }
 
-    /// Registers `handler` for an operation. Its errors become responses here. This is not generic,
-    /// so it is compiled once, not for each operation.
+    /// Registers `handler` for an operation. This is not generic, so it is compiled once, not for
+    /// each operation.
     fn serve(mut self, operation: &'static ApiOperation, handler: Handler) -> Self {
-        let counters = self.counters.clone();
-        let failures = Arc::clone(&self.failures);
-        let users = self.users.clone();
-
-        let handler = async move |request: Request| {
-            let id = request_id(request.headers());
-            // Pinned here, so that the future does not contain it twice.
-            let responding = pin!(async {
-                let access = RequestAccess::of(request.method());
-                let uri = request.uri().clone();
-                let begun = Instant::now();
-                let mut sender = RequestSender::of(&request);
-
-                // Parse the request, authenticate its sender, and run the handler as that user.
-                let result = async {
-                    let mut call = ApiCall::of(request, operation)?;
-                    let needs_user = operation.needs_user() || sender.needs_password;
-                    let Some(users) = users.as_ref().filter(|_| needs_user) else {
-                        return handler(call).await;
-                    };
-
-                    // Inspection must work without a quorum, so it doesn't wait for the users.
-                    if !operation.only_inspects() && !users.is_loaded() {
-                        users.load(call.query.consistency()?, call.query.deadline).await?;
-                    }
-                    let login =
-                        sender.authenticate(users, &failures, call.request.headers()).await?;
-
-                    // Provisional users may admit a client that the cluster would refuse.
-                    if users.is_loaded() || !operation.only_inspects() {
-                        AdmitClient::check(&mut call.request).await?;
-                    }
-                    sender.answer(login, handler(call)).await
-                };
-                let result = result.await;
-
-                // Redis commands are counted and logged one by one.
-                let result = match result {
-                    Ok(response) if operation.has_commands() => return response,
-                    result => result,
-                };
-
-                let response = result.unwrap_or_else(|error| {
-                    counters.failed(error.code());
-                    log_refusal(operation, &sender, &error);
-                    refuse(error, access)
-                });
-
-                let status = response.status().as_u16();
-                let took = begun.elapsed();
-                counters.requests.observe(operation.id, status, took);
-                log_request(operation, &uri, &sender, status, took);
-                response
-            });
-
-            match id {
-                Some(id) => Box::pin(logs::with_request_id(id, responding)).await,
-                None => responding.await,
-            }
-        };
-
+        let service = EndpointService(Arc::new(Endpoint {
+            operation,
+            handler,
+            counters: self.counters.clone(),
+            users: self.users.clone(),
+            failures: Arc::clone(&self.failures),
+        }));
         let method = match operation.method {
-            "get" => get(handler),
-            "put" => put(handler),
-            "post" => post(handler),
-            "delete" => delete(handler),
+            "get" => get_service(service),
+            "put" => put_service(service),
+            "post" => post_service(service),
+            "delete" => delete_service(service),
             other => panic!("{other} {} has no handler", operation.path),
         };
         self.router = self.router.route(operation.path, method);
@@ -260,6 +208,94 @@ impl Routes {
         let router = self.router.fallback(not_found).method_not_allowed_fallback(not_allowed);
         // `with_state` makes axum prepare each handler once, instead of for each request.
         router.with_state(())
+    }
+}
+
+/// One operation of a router.
+struct Endpoint {
+    operation: &'static ApiOperation,
+    handler: Handler,
+    counters: RouterCounters,
+    users: Option<Arc<Users>>,
+    failures: Arc<LoginFailures>,
+}
+
+/// An [`Endpoint`] for axum, which clones its service for each request.
+#[derive(Clone)]
+struct EndpointService(Arc<Endpoint>);
+
+impl Service<Request> for EndpointService {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        let endpoint = Arc::clone(&self.0);
+        match request_id(request.headers()) {
+            Some(id) => Box::pin(logs::with_request_id(id, endpoint.respond(request))),
+            None => boxed_in_place(|| endpoint.respond(request)),
+        }
+    }
+}
+
+impl Endpoint {
+    /// Answers a request, and records it. Errors become responses here.
+    async fn respond(self: Arc<Self>, request: Request) -> Result<Response, Infallible> {
+        let Self { operation, counters, .. } = &*self;
+        let access = RequestAccess::of(request.method());
+        let uri = request.uri().clone();
+        let begun = Instant::now();
+        let mut sender = RequestSender::of(&request);
+
+        let result = match ApiCall::of(request, operation) {
+            Ok(call) => self.run_as_user(call, &mut sender).await,
+            Err(error) => Err(error),
+        };
+        let response = match result {
+            // Redis commands are counted and logged one by one.
+            Ok(response) if operation.has_commands() => return Ok(response),
+            Ok(response) => response,
+            Err(error) => {
+                counters.failed(error.code());
+                log_refusal(operation, &sender, &error);
+                refuse(error, access)
+            }
+        };
+
+        let status = response.status().as_u16();
+        let took = begun.elapsed();
+        counters.requests.observe(operation.id, status, took);
+        log_request(operation, &uri, &sender, status, took);
+        Ok(response)
+    }
+
+    /// Authenticates the sender of a request, and runs the handler as that user.
+    async fn run_as_user(
+        &self,
+        mut call: ApiCall,
+        sender: &mut RequestSender,
+    ) -> Result<Response, Error> {
+        let Self { operation, handler, failures, .. } = self;
+        let needs_user = operation.needs_user() || sender.needs_password;
+        let Some(users) = self.users.as_ref().filter(|_| needs_user) else {
+            return handler(call).await;
+        };
+
+        // Inspection must work without a quorum, so it doesn't wait for the users.
+        if !operation.only_inspects() && !users.is_loaded() {
+            users.load(call.query.consistency()?, call.query.deadline).await?;
+        }
+        let login = sender.authenticate(users, failures, call.request.headers()).await?;
+
+        // Provisional users may admit a client that the cluster would refuse.
+        if users.is_loaded() || !operation.only_inspects() {
+            AdmitClient::check(&mut call.request).await?;
+        }
+        sender.answer(login, handler(call)).await
     }
 }
 

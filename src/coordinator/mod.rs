@@ -55,7 +55,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
-use sagedb_base::runtime::{self, join_all};
+use sagedb_base::runtime::{self, boxed_in_place, join_all};
 use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::settings::Settings;
@@ -259,7 +259,16 @@ impl Kv for Coordinator {
     fn get<'a>(&'a self, get: &'a Get, deadline: Deadline) -> ResultFuture<'a, Read> {
         Box::pin(async move {
             self.dispatcher.requests.single.inc();
-            self.dispatcher.read(&get.key, get, deadline.earlier_by(ROUTE_MARGIN)).await
+            let deadline = deadline.earlier_by(ROUTE_MARGIN);
+
+            let Dispatcher { ring, connections, .. } = &*self.dispatcher;
+            let group = ring.active().ok().map(|ring| ring.owner(&get.key).id);
+            if let Some(replica) = group.and_then(|group| connections.replica(group))
+                && let Some(read) = replica.get_locally(get, deadline).await
+            {
+                return Ok(read);
+            }
+            boxed_in_place(|| self.dispatcher.read(&get.key, get, deadline)).await
         })
     }
 
@@ -268,7 +277,7 @@ impl Kv for Coordinator {
         request: &'a WriteRequest,
         deadline: Deadline,
     ) -> ResultFuture<'a, Written> {
-        Box::pin(async move {
+        boxed_in_place(|| async move {
             let deadline = deadline.earlier_by(ROUTE_MARGIN);
             let result = self.dispatcher.write(request, deadline).await;
 

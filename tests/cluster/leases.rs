@@ -87,6 +87,25 @@ async fn a_leader_without_its_followers_answers_no_redis_command_from_its_own_st
         client.socket().set_read_timeout(Some(TIMEOUT)).expect("a timeout");
         assert_eq!(client.next(), reply);
     }
+
+    world.http.get(&url, "k").await.expect(200);
+    signal(Signal::STOP);
+    world.http.get(&url, "k&timeout=300ms").await.expect(503);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: 127.0.0.2")]
+async fn either_follower_confirms_the_reads_of_the_leaders_node() {
+    let mut world = World::new();
+    let mut nodes = leader_first(&mut world, &[]).await;
+    let url = nodes[0].url.clone();
+    for silent in [1, 2, 1] {
+        nodes[silent].process.as_mut().expect("it runs").signal(Signal::STOP);
+        for _ in 0..40 {
+            assert_eq!(world.http.get(&url, "k").await.expect(200).json()["value"], "v");
+        }
+        nodes[silent].process.as_mut().expect("it runs").signal(Signal::CONT);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use keyspace::encoding::json::render_number;
 use sagedb_base::limits::TXN_BODY_BYTES_MAX;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{BatchedOp, WriteRequest, Written};
@@ -162,8 +163,12 @@ fn render(kinds: Vec<OpKind>, results: impl Iterator<Item = Result<BatchedOp, Er
             }
         };
 
-        let separator = if rendered.is_empty() { "" } else { "," };
-        rendered.extend_from_slice(format!(r#"{separator}{{"status":{status},"#).as_bytes());
+        if !rendered.is_empty() {
+            rendered.push(b',');
+        }
+        rendered.extend_from_slice(br#"{"status":"#);
+        render_number(status.into(), &mut rendered);
+        rendered.push(b',');
         // Append the body without its `{`. Each body has a field, so the comma above is valid.
         rendered.extend_from_slice(&json[1..]);
     }

@@ -22,7 +22,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{EXECUTION_TIME_MAX, READ_ATTEMPT_MIN};
 use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::ClientWrite;
-use sagedb_protocol::kv::{Acks, Written};
+use sagedb_protocol::kv::{Acks, Get, Read, Written};
 use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::peer::Confirmation;
 use sagedb_protocol::redis::{Pipeline, Query, RedisClient, Unit};
@@ -69,26 +69,7 @@ impl Replica {
         consistency: Consistency,
         deadline: Deadline,
     ) -> Option<Result<Vec<Reply>, CommandError>> {
-        let may_be_stale = consistency == Consistency::Stale;
-        let index = if may_be_stale { self.lease_index() } else { self.index_without_round(None) };
-        match index {
-            Some(index) => self.wait_applied(index, deadline).await.ok()?,
-            None if self.group.lease.leading_vote().is_some() => {
-                // The ordinary path finds another leader if this one is cut off.
-                let soon = deadline.fixed().at_most(distance::timeout(READ_ATTEMPT_MIN));
-                let index = Box::pin(self.index_of_next_round(soon)).await.ok()?;
-                self.wait_applied(index, deadline).await.ok()?;
-            }
-            None if may_be_stale && self.follows_closely() => {
-                self.group.follower_staleness.record_read();
-                if let Some(last) = self.storage.wal.last()
-                    && last.index >= self.state.next_index()
-                {
-                    Box::pin(self.wait_briefly_for(last.index, deadline)).await;
-                }
-            }
-            None => return None,
-        }
+        self.make_fresh_locally(consistency, deadline).await?;
 
         let _permit = self.permit().ok()?;
         match self.read_units(client, units, deadline.hard()).await {
@@ -105,6 +86,45 @@ impl Replica {
             // This replica can't serve reads now, for example while it loads a snapshot. The
             // ordinary path retries, and may find another replica.
             Err(_) => None,
+        }
+    }
+
+    /// Reads a key for a client of this process, if this replica leads. `None` means that the
+    /// caller must send the read to the group, which also retries, and reports errors.
+    pub(crate) async fn get_locally(&self, get: &Get, deadline: Deadline) -> Option<Read> {
+        // Stale reads are spread over all replicas.
+        if get.consistency == Consistency::Stale {
+            return None;
+        }
+
+        let soon = deadline.fixed().at_most(distance::timeout(READ_ATTEMPT_MIN));
+        self.make_fresh_locally(get.consistency, soon).await?;
+        let _permit = self.permit().ok()?;
+        self.read(get, soon).await.ok()
+    }
+
+    /// Makes the state fresh enough for a read, unless that needs another replica.
+    async fn make_fresh_locally(&self, consistency: Consistency, deadline: Deadline) -> Option<()> {
+        let may_be_stale = consistency == Consistency::Stale;
+        let index = if may_be_stale { self.lease_index() } else { self.index_without_round(None) };
+        match index {
+            Some(index) => self.wait_applied(index, deadline).await.ok(),
+            None if self.group.lease.leading_vote().is_some() => {
+                // The ordinary path finds another leader if this one is cut off.
+                let soon = deadline.fixed().at_most(distance::timeout(READ_ATTEMPT_MIN));
+                let index = Box::pin(self.index_of_next_round(soon)).await.ok()?;
+                self.wait_applied(index, deadline).await.ok()
+            }
+            None if may_be_stale && self.follows_closely() => {
+                self.group.follower_staleness.record_read();
+                if let Some(last) = self.storage.wal.last()
+                    && last.index >= self.state.next_index()
+                {
+                    Box::pin(self.wait_briefly_for(last.index, deadline)).await;
+                }
+                Some(())
+            }
+            None => None,
         }
     }
 

@@ -43,8 +43,8 @@ const ARITIES: [(&str, usize); 11] = [
     ("unpause", 2),
 ];
 
-/// All clients by id.
-pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, ClientInfo>>;
+/// All clients by id. They are boxed, because each HTTP request with commands adds and removes one.
+pub(in crate::resp) type ClientTable = Mutex<BTreeMap<u64, Box<ClientInfo>>>;
 
 /// The metadata of a client that `CLIENT LIST` shows.
 #[derive(Clone, Debug)]
@@ -365,7 +365,7 @@ impl RespServer {
         let matches = |client: &&ClientInfo| {
             !client.closing.is_cancelled() && filters.iter().all(|filter| client.matches(filter))
         };
-        self.clients.lock().values().filter(matches).cloned().collect()
+        self.clients.lock().values().map(Box::as_ref).filter(matches).cloned().collect()
     }
 }
 

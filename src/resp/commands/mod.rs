@@ -304,7 +304,7 @@ impl Client {
     fn publish_info(&self) {
         let may_be_silent = self.is_subscribed() || self.about.is_monitor;
         self.about.may_be_silent.store(may_be_silent, Relaxed);
-        self.server.clients.lock().insert(self.about.id, self.about());
+        self.server.clients.lock().insert(self.about.id, Box::new(self.about()));
     }
 
     pub(super) fn user(&self) -> Option<&User> {

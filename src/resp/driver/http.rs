@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::Reply;
+use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::socket::SocketProbe;
 use sagedb_protocol::redis::{Argv, UnitResult};
 use sagedb_types::error::Error;
@@ -46,7 +47,7 @@ impl Commands for RespServer {
         request: CommandRequest,
         results: ResultSink<'_>,
     ) -> ResultFuture<'_, Option<Arc<dyn Delivery>>, CommandError> {
-        Box::pin(execute(self, request, results))
+        boxed_in_place(|| execute(self, request, results))
     }
 }
 
@@ -76,10 +77,10 @@ async fn execute(
     let stopped = server.options.stopping.clone().cancelled_owned();
     let client = Client::new(server, ClientEndpoint::of_request(&socket), Arc::default());
     let input = UntilClosed { probe: socket.probe.clone(), timer: None };
-    let mut driver = Driver::new(client, join(input, sink()), stopped);
-    driver.session = Session::logged_in(login);
-    driver.client.response = Some(response);
-    let mut connection = ShortConnection { driver, closed: None };
+    let mut connection =
+        ShortConnection { driver: Driver::new(client, join(input, sink()), stopped), closed: None };
+    connection.driver.session = Session::logged_in(login);
+    connection.driver.client.response = Some(response);
 
     if database != 0 {
         connection.call(&["select", &database.to_string()]).await?;

@@ -275,7 +275,8 @@ async fn serve(
     let socket = Observed { socket, deliveries: deliveries.clone() };
     let service = service_fn(async |mut request: Request<Incoming>| {
         request.extensions_mut().insert(Arc::clone(&client));
-        let responding = respond(&site, &connection, kind, addresses, &traffic, request);
+        // Pinned here, because each async function that passes a future on would have a copy of it.
+        let responding = pin!(respond(&site, &connection, kind, addresses, &traffic, request));
         let mut response = while_present(&client, responding).await?;
         deliveries.take_from(&mut response);
         Ok::<_, Infallible>(response)

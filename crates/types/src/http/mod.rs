@@ -26,7 +26,7 @@ use crate::error::WriteOutcome;
 use crate::http::txn as txn_body;
 use crate::http::txn::{TypeName, given};
 use crate::item::{Item, Version};
-use crate::json::render_text;
+use crate::json::{render_number, render_text};
 use crate::kv::scan::Listed;
 use crate::ring::topology::Epoch;
 use crate::value::{Value, ValueKind};
@@ -248,9 +248,13 @@ pub fn render_page(PageBounds { from, to, of }: PageBounds, body: &mut Vec<u8>) 
 
 /// Appends the fields `ts`, `version` and, if there is one, `expires` to a JSON object.
 pub fn render_times(ts: u64, version: Version, expires: Option<u64>, body: &mut Vec<u8>) {
-    write!(body, r#","ts":{ts},"version":{version}"#).expect("a Vec takes all");
+    body.extend_from_slice(br#","ts":"#);
+    render_number(ts, body);
+    body.extend_from_slice(br#","version":"#);
+    render_number(version, body);
     if let Some(expires) = expires {
-        write!(body, r#","expires":{expires}"#).expect("a Vec takes all");
+        body.extend_from_slice(br#","expires":"#);
+        render_number(expires, body);
     }
     body.push(b'}');
 }

@@ -444,22 +444,24 @@ fn in_json(value: &Value) -> (Box<RawValue>, Option<TypeName>) {
 pub fn render_value(value: &Value, json: &mut Vec<u8>) -> Option<TypeName> {
     let data = &*value.data.bytes();
     let is_string = data.starts_with(b"\"");
-    match value.kind {
-        ValueKind::Json if !is_string && !data.iter().any(|byte| matches!(byte, b'\n' | b'\r')) => {
+    let is_text = matches!(value.kind, ValueKind::Text | ValueKind::Json);
+    let text = if is_text { str::from_utf8(data).ok() } else { None };
+    match (value.kind, text) {
+        (ValueKind::Json, _) if !is_string && memchr::memchr2(b'\n', b'\r', data).is_none() => {
             json.extend_from_slice(data);
             None
         }
-        ValueKind::Text | ValueKind::Json => {
-            render_text(&String::from_utf8_lossy(data), json);
+        (_, Some(text)) => {
+            render_text(text, json);
             (value.kind == ValueKind::Json).then_some(TypeName::Json)
         }
-        ValueKind::Bytes => {
+        (ValueKind::Bytes | ValueKind::Text | ValueKind::Json, None) => {
             json.push(b'"');
             json.extend_from_slice(BASE64_STANDARD.encode(data).as_bytes());
             json.push(b'"');
             Some(TypeName::Bytes)
         }
-        ValueKind::Collection => {
+        (ValueKind::Collection, None) => {
             let elements = value.as_collection()?;
             elements.render_json(json);
             Some(match elements.kind() {
