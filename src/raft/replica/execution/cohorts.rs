@@ -22,8 +22,10 @@ const COMMIT_SYNCS_MAX: u32 = 3;
 /// What the clients of recent batches did after their answers.
 #[derive(Debug)]
 pub(super) struct Cohorts {
-    /// How long a sync of the log takes.
+    /// How long a sync of the log takes, or a whole commit if followers with faster disks decide.
     sync_time: Duration,
+    /// How long the last commit took.
+    commit_time: Duration,
     /// The number of batches in flight, and when the newest was proposed.
     in_flight: Option<(usize, Instant)>,
     /// The number of answered clients that are not back yet, and when the last was answered.
@@ -39,6 +41,7 @@ impl Default for Cohorts {
     fn default() -> Self {
         Self {
             sync_time: Duration::ZERO,
+            commit_time: Duration::MAX,
             in_flight: None,
             away: None,
             streak: 0,
@@ -49,22 +52,30 @@ impl Default for Cohorts {
 }
 
 impl Cohorts {
-    /// Records that a batch is proposed.
-    pub(super) fn record_proposal(&mut self, sync_time: Duration, now: Instant) {
-        self.sync_time = sync_time;
+    /// Records that a batch is proposed. One without clients doesn't count, because no arrival
+    /// would end the wait for it.
+    pub(super) fn record_proposal(&mut self, clients: usize, sync_time: Duration, now: Instant) {
+        if clients == 0 {
+            return;
+        }
+        self.sync_time = sync_time.min(self.commit_time);
         self.in_flight = Some((self.in_flight.map_or(0, |(batches, _)| batches) + 1, now));
         self.is_waiting = false;
     }
 
     /// Records that the clients of a batch are answered.
     pub(super) fn record_answers(&mut self, clients: usize, proposed: Instant, now: Instant) {
+        if clients == 0 {
+            return;
+        }
+        self.commit_time = now - proposed;
         let others = |(batches, newest)| (batches > 1).then_some((batches - 1, newest));
         self.in_flight = self.in_flight.and_then(others);
 
         self.time_out_late_clients(now);
-        if now - proposed > self.sync_time * COMMIT_SYNCS_MAX {
+        if self.commit_time > self.sync_time * COMMIT_SYNCS_MAX {
             self.end_streak();
-        } else if clients > 0 {
+        } else {
             self.away = Some((self.away.map_or(0, |(away, _)| away) + clients, now));
         }
     }
@@ -185,7 +196,7 @@ mod tests {
                 None => now,
             };
             last_sync = Some(start);
-            cohorts.record_proposal(Duration::from_micros(SYNC_US), at(now));
+            cohorts.record_proposal(open.len(), Duration::from_micros(SYNC_US), at(now));
             let commit = Event::Commit(std::mem::take(&mut open), now);
             events.push(Reverse((start + SYNC_US + network_us, commit)));
         }
@@ -198,6 +209,35 @@ mod tests {
             assert!(latency(clients, 200, 0, false) > 1.8, "{clients}");
             assert!(latency(clients, 200, 0, true) < 1.1, "{clients}");
         }
+    }
+
+    /// A client that has returned at once after many commits of 2 ms, and the time now.
+    fn after_streak(sync_time: Duration) -> (Cohorts, Instant) {
+        let (mut cohorts, mut now) = (Cohorts::default(), Instant::now());
+        for _ in 0..STREAK_MIN {
+            let proposed = now;
+            cohorts.record_proposal(1, sync_time, proposed);
+            now += Duration::from_millis(2);
+            cohorts.record_answers(1, proposed, now);
+            cohorts.record_arrivals(1, now);
+        }
+        (cohorts, now)
+    }
+
+    #[test]
+    fn a_slow_disk_that_commits_do_not_need_makes_no_wait_longer() {
+        let slow = Duration::from_millis(150);
+        let (mut cohorts, now) = after_streak(slow);
+        cohorts.record_proposal(1, slow, now);
+        assert!(cohorts.wait_until(now).unwrap() < now + Duration::from_millis(8));
+    }
+
+    #[test]
+    fn no_batch_waits_for_one_without_clients() {
+        let sync_time = Duration::from_millis(2);
+        let (mut cohorts, now) = after_streak(sync_time);
+        cohorts.record_proposal(0, sync_time, now);
+        assert_eq!(cohorts.wait_until(now), None);
     }
 
     #[test]

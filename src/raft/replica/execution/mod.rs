@@ -728,7 +728,7 @@ impl ExecutionTask {
         let clients = waiters.iter().map(|waiter| waiter.clients).sum();
         let in_flight = self.window.track(clients);
         let (cohorts, proposed) = (Arc::clone(&self.cohorts), tokio::time::Instant::now());
-        cohorts.lock().record_proposal(self.replica.storage.wal.sync_time(), proposed);
+        cohorts.lock().record_proposal(clients, self.replica.storage.wal.sync_time(), proposed);
         let chain = self.chain.clone();
         // The replica owns Raft, which owns the callback.
         let replica = Arc::downgrade(&self.replica.0);
