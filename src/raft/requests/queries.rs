@@ -98,8 +98,8 @@ impl Replica {
         }
 
         let soon = deadline.fixed().at_most(distance::timeout(READ_ATTEMPT_MIN));
-        self.make_fresh_locally(get.consistency, soon).await?;
         let _permit = self.permit().ok()?;
+        self.make_fresh_locally(get.consistency, soon).await?;
         self.read(get, soon).await.ok()
     }
 

@@ -59,13 +59,14 @@ impl ReadLog {
 
     /// As [`ReadLog::new`], for a replica that decodes the entries anyway when it applies them. All
     /// checksums are verified, but commands are decoded only at the end of the log, where those of
-    /// a newer version would be. That means two segments, because the last one may still be empty.
+    /// a newer version would be. That means three segments: the last one may be empty, and the
+    /// one before it nearly so.
     pub fn for_replay(
         disk: Arc<dyn Disk>,
         dir: &Path,
         meter: &LoadMeter,
     ) -> Result<Self, WalError> {
-        Self::read(disk, dir, 2, meter)
+        Self::read(disk, dir, 3, meter)
     }
 
     /// Reads all segments. Decodes every command in the last `decoded_segments`, and skims the

@@ -35,8 +35,8 @@ use crate::store::wal::shared_state::{
 use crate::store::wal::sync_latency::SyncLatency;
 use crate::store::wal::{Done, WalOptions};
 
-/// The next segment is prepared early, so that a busy log has time to fill it with zeros. An idle
-/// log never has this many bytes, and needs no second segment.
+/// The next segment is prepared early, so that a busy log has time to fill it with zeros. A log
+/// that is hardly used needs no second segment.
 const PREPARE_AFTER_BYTES: u64 = 512 * 1024;
 
 /// Writes batches.
