@@ -3,13 +3,20 @@
 //! `serde_json` would refuse texts that Redis accepts, some of which `cjson.encode` writes: strings
 //! with control characters or without valid UTF-8, and numbers such as `inf` and `0x1f`.
 
-use mlua::{Error, Lua, LuaString, Result, Value};
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use crate::limits::{Buffer, Limits};
 
-/// Decodes a text with at most `depth` levels of arrays and objects.
-pub(super) fn decode(lua: &Lua, text: &[u8], depth: usize) -> Result<Value> {
-    let mut decoder = Decoder { lua, limits: &Limits::of(lua), length: text.len(), rest: text };
+/// Decodes a text with at most `depth` levels of arrays and objects. Arrays get `array_mark` as
+/// their metatable.
+pub(super) fn decode(
+    lua: &Lua,
+    text: &[u8],
+    depth: usize,
+    array_mark: Option<&Table>,
+) -> Result<Value> {
+    let mut decoder =
+        Decoder { lua, limits: &Limits::of(lua), array_mark, length: text.len(), rest: text };
     let value = decoder.value(depth)?;
     if decoder.peek().is_some() { Err(decoder.expected("the end")) } else { Ok(value) }
 }
@@ -17,6 +24,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8], depth: usize) -> Result<Value> {
 struct Decoder<'a> {
     lua: &'a Lua,
     limits: &'a Limits,
+    array_mark: Option<&'a Table>,
     length: usize,
     rest: &'a [u8],
 }
@@ -60,6 +68,10 @@ impl Decoder<'_> {
                 let end = if close == b']' { "comma or array end" } else { "comma or object end" };
                 return Err(self.expected(end));
             }
+        }
+
+        if let (b']', Some(mark)) = (close, self.array_mark) {
+            table.set_metatable(Some(mark.clone()))?;
         }
         Ok(Value::Table(table))
     }

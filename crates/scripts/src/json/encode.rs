@@ -3,6 +3,7 @@
 use keyspace::redis::reply::as_integer;
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
+use super::{ARRAY_MARK, is_true};
 use crate::convert::array_length;
 use crate::limits::{Buffer, DEPTH_MAX};
 
@@ -19,6 +20,8 @@ pub(crate) struct JsonSettings {
     pub(super) invalid_numbers: bool,
     /// Whether an array with many gaps becomes an object, and does not fail.
     pub(super) sparse_arrays: bool,
+    /// Whether decoded arrays get a metatable with the [`ARRAY_MARK`].
+    pub(super) marks_arrays: bool,
 }
 
 impl Default for JsonSettings {
@@ -29,6 +32,7 @@ impl Default for JsonSettings {
             digits: DIGITS_MAX,
             invalid_numbers: false,
             sparse_arrays: false,
+            marks_arrays: false,
         }
     }
 }
@@ -58,6 +62,9 @@ impl Encoder<'_> {
             Value::Table(_) if depth >= self.settings.encode_depth => {
                 Err(Error::runtime("Cannot serialise, excessive depth"))
             }
+            Value::Table(table) if is_marked(table)? => {
+                self.array(table, table.raw_len() as u64, depth)
+            }
             Value::Table(table) => match array_length(table)? {
                 Some((length, items)) if length > 10 && length > 2 * items => {
                     if !self.settings.sparse_arrays {
@@ -65,17 +72,22 @@ impl Encoder<'_> {
                     }
                     self.object(table, depth)
                 }
-                Some((length @ 1.., _)) => {
-                    for index in 1..=length {
-                        self.out.push(if index == 1 { b"[" } else { b"," })?;
-                        self.value(&table.raw_get(index)?, depth + 1)?;
-                    }
-                    self.out.push(b"]")
-                }
+                Some((length @ 1.., _)) => self.array(table, length, depth),
                 _ => self.object(table, depth),
             },
             other => Err(refusal(other.type_name(), "type not supported")),
         }
+    }
+
+    fn array(&mut self, table: &Table, length: u64, depth: usize) -> Result<()> {
+        self.out.push(b"[")?;
+        for index in 1..=length {
+            if index > 1 {
+                self.out.push(b",")?;
+            }
+            self.value(&table.raw_get(index)?, depth + 1)?;
+        }
+        self.out.push(b"]")
     }
 
     fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
@@ -128,6 +140,11 @@ impl Encoder<'_> {
         self.out.push(text)?;
         self.out.push(b"\"")
     }
+}
+
+fn is_marked(table: &Table) -> Result<bool> {
+    let Some(metatable) = table.metatable() else { return Ok(false) };
+    Ok(is_true(&metatable.raw_get(ARRAY_MARK)?))
 }
 
 fn refusal(what: &str, why: &str) -> Error {

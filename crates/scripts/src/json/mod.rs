@@ -8,6 +8,9 @@ use mlua::{Lua, LuaString, Result, Table, Value};
 pub(super) use self::encode::JsonSettings;
 use crate::limits::DEPTH_MAX;
 
+/// A table whose metatable has this field is encoded as an array, even if it is empty.
+const ARRAY_MARK: &str = "__is_cjson_array";
+
 /// Changes a setting to what a script has chosen.
 type Choose = fn(&mut JsonSettings, &Value);
 
@@ -17,12 +20,18 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
 
     let encode = |lua: &Lua, value: Value| encode::encode(lua, &value, settings(lua));
     cjson.raw_set("encode", lua.create_function(encode)?)?;
-    let decode = |lua: &Lua, text: LuaString| {
-        decode::decode(lua, &text.as_bytes(), settings(lua).decode_depth)
+
+    // All scripts share this metatable, so it is read-only.
+    let array_mark = lua.create_table_from([(ARRAY_MARK, true)])?;
+    array_mark.set_readonly(true);
+    let decode = move |lua: &Lua, text: LuaString| {
+        let settings = settings(lua);
+        let array_mark = settings.marks_arrays.then_some(&array_mark);
+        decode::decode(lua, &text.as_bytes(), settings.decode_depth, array_mark)
     };
     cjson.raw_set("decode", lua.create_function(decode)?)?;
 
-    let choices: [(&str, Choose); 7] = [
+    let choices: [(&str, Choose); 8] = [
         ("encode_number_precision", |settings, value| {
             let digits = value.as_integer().and_then(|digits| u8::try_from(digits).ok());
             settings.digits =
@@ -36,6 +45,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
         }),
         ("encode_invalid_numbers", |settings, value| settings.invalid_numbers = is_true(value)),
         ("encode_sparse_array", |settings, value| settings.sparse_arrays = is_true(value)),
+        ("decode_array_with_array_mt", |settings, value| settings.marks_arrays = is_true(value)),
         // Nothing to choose: the buffer is never kept, and `nan` and `inf` are always decoded.
         ("encode_keep_buffer", |_, _| {}),
         ("decode_invalid_numbers", |_, _| {}),

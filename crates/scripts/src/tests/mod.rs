@@ -245,6 +245,7 @@ fn a_script_can_not_reach_outside() {
         "setmetatable(_G, {})",
         "getmetatable(_G).__index = {}",
         "cjson.encode = 1",
+        "cjson.decode_array_with_array_mt(true) getmetatable(cjson.decode('[]')).x = 1",
         "string.rep = 1",
         "rawset(_G, 'x', 1)",
         "rawset(math, 'pi', 3)",
@@ -275,6 +276,13 @@ fn libraries_do_what_they_do_in_redis() {
         ("return cjson.encode({1e14 - 1, -1e14})", "$23 [99999999999999,-1e+14]"),
         (r"return cjson.encode({[1] = 1, [3] = 2})", "$10 [1,null,2]"),
         (r#"return cjson.encode(cjson.decode('[1,null,{"b":[]}]'))"#, r#"$17 [1,null,{"b":{}}]"#),
+        (
+            "cjson.decode_array_with_array_mt(true)
+            return cjson.encode(cjson.decode('[[],{},[1]]'))",
+            "$11 [[],{},[1]]",
+        ),
+        ("return cjson.encode(cjson.decode('[]'))", "$2 {}"),
+        ("return cjson.encode(setmetatable({}, {__is_cjson_array = true}))", "$2 []"),
         ("return cjson.decode('{\"a\":[1,2]}').a", "*2 :1 :2"),
         (
             "return {cmsgpack.unpack(cmsgpack.pack(1, -5, 'a', {1, {b = 2}}))}",
