@@ -7,14 +7,14 @@
 //!         └ name_start             the node `$.tags`, at depth 1
 //! ```
 //!
-//! The text is canonical, so a node's first byte tells its type, and its next sibling starts one
-//! byte after its end.
+//! The text is canonical, except for the numbers of a string from the HTTP API. So a node's first
+//! byte tells its type, and its next sibling starts one byte after its end.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use keyspace::collections::json::{Blocks, Delimiter, Json, Lexer};
+use keyspace::collections::json::{Blocks, Delimiter, Json, Lexer, Numbers};
 use keyspace::encoding::json::DEPTH_MAX;
 use keyspace::redis::budget::Budget;
 use keyspace::redis::error::{CommandError, Result};
@@ -31,17 +31,16 @@ const DELIMITER_BYTES_MAX: usize = 2048;
 /// The document in a value; `None` for other types. An object or array from the HTTP API counts,
 /// too. That is stored as a string, so each call parses it.
 pub fn document_of(value: &Value, budget: &Budget) -> Result<Option<Json>> {
-    if value.kind != ValueKind::Json {
+    if !is_json_string(value) {
         return Ok(value.as_document().cloned());
     }
+    Json::parse_with(&value.data.bytes(), Numbers::AsWritten, budget).map(Some)
+}
 
-    // `SET counter 1` also has this kind, and must remain a string to Redis clients.
-    let text = value.data.bytes();
-    budget.step(text.len())?;
-    match text.first() {
-        Some(b'{' | b'[') => Json::parse(&text, budget).map(Some),
-        _ => Ok(None),
-    }
+/// Whether a value is an object or array from the HTTP API. `SET counter 1` has the same kind, but
+/// must remain a mere string to Redis clients.
+pub(crate) fn is_json_string(value: &Value) -> bool {
+    value.kind == ValueKind::Json && matches!(value.data.bytes().first(), Some(b'{' | b'['))
 }
 
 /// An open document, and the budget that its nodes charge.
@@ -277,14 +276,19 @@ impl<'a> Node<'a> {
 
     /// Whether two values differ at most in the order of members. Here, 1 differs from 1.0.
     pub(crate) fn equals(self, other: Node<'_>) -> Result<bool> {
-        if self.range().len() != other.range().len() || self.kind() != other.kind() {
+        if self.kind() != other.kind() {
             return Ok(false);
         }
-        if self.text()? == other.text()? {
+        if self.range().len() == other.range().len() && self.text()? == other.text()? {
             return Ok(true);
         }
+        if self.kind() == Type::Number {
+            return Ok(self.number()? == other.number()?);
+        }
+        if !self.is_container() || self.child_count()? != other.child_count()? {
+            return Ok(false);
+        }
 
-        // With equal lengths, `other` has no space for further children.
         let mut elements = other.children();
         for child in self.children() {
             let child = child?;
@@ -297,7 +301,7 @@ impl<'a> Node<'a> {
                 _ => return Ok(false),
             }
         }
-        Ok(self.is_container())
+        Ok(true)
     }
 
     fn name_range(self) -> Range<usize> {

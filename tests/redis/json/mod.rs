@@ -115,7 +115,8 @@ async fn documents_are_seen_by_http_scans_and_subscribers() {
     let put = json!({"then": [{"op": "put", "key": "http", "value": {"b": 2}}]});
     world.http.call("POST", &format!("{url}/txn"), put.to_string()).await.expect(200);
     assert_eq!(client.call("JSON.GET http .b"), "2");
-    assert_eq!(client.call("JSON.SET http .b 3"), "WRONGTYPE");
+    assert_eq!(client.call("JSON.SET http .b 3"), "OK");
+    assert_eq!(client.call("GET http"), r#"{"b":3}"#);
     assert_eq!(client.call("SCAN 0 TYPE ReJSON-RL"), "[0 [k]]");
 }
 

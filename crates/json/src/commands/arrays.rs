@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use keyspace::Keyspace;
-use keyspace::collections::json::{Json, canonical};
+use keyspace::collections::json::{Json, Numbers, canonical};
 use keyspace::event::KeyEvent;
 use keyspace::redis::args::Args;
 use keyspace::redis::budget::Budget;
@@ -25,11 +25,11 @@ struct Insertion {
 }
 
 impl Insertion {
-    fn parse(values: &[Bytes], budget: &Budget) -> Result<Self> {
+    fn parse(values: &[Bytes], numbers: Numbers, budget: &Budget) -> Result<Self> {
         let mut output = Output::new(budget);
         output.push(b",")?;
         for value in values {
-            output.push(&canonical(value, budget)?)?;
+            output.push(&canonical(value, numbers, budget)?)?;
             output.push(b",")?;
         }
         Ok(Self { count: values.len(), text: output.finish()? })
@@ -53,7 +53,7 @@ impl Insertion {
 /// `JSON.ARRAPPEND key path json...`
 pub(super) fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = Target::parse(args)?;
-    let insertion = Insertion::parse(args.rest(), &db.budget)?;
+    let insertion = Insertion::parse(args.rest(), target.numbers(db)?, &db.budget)?;
 
     let results =
         target.write_each(db, Type::Array, KeyEvent::JsonArrappend, &|editor, array| {
@@ -70,7 +70,7 @@ pub(super) fn append(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply
 pub(super) fn insert(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = Target::parse(args)?;
     let index = args.integer()?;
-    let insertion = Insertion::parse(args.rest(), &db.budget)?;
+    let insertion = Insertion::parse(args.rest(), target.numbers(db)?, &db.budget)?;
 
     let results =
         target.write_each(db, Type::Array, KeyEvent::JsonArrinsert, &|editor, array| {

@@ -30,8 +30,8 @@ pub(super) fn merge(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply>
     args.end()?;
 
     // As in Redis, a patch for a new key or member is stored as it is, with its nulls.
-    let patch = Json::parse(json, &db.budget)?;
-    if target.writable(db)?.is_none() {
+    let patch = Json::parse_with(json, target.numbers(db)?, &db.budget)?;
+    if !target.exists(db)? {
         return set_root(db, &target, patch, KeyEvent::JsonMerge).map(|()| Reply::OK);
     }
 

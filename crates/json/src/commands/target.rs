@@ -8,16 +8,18 @@
 //! | no match | is an empty array | usually fails |
 
 use keyspace::Keyspace;
-use keyspace::collections::Json;
+use keyspace::collections::json::{Json, Numbers};
 use keyspace::event::KeyEvent;
+use keyspace::item::Expiry;
 use keyspace::key::Key;
 use keyspace::redis::args::Args;
-use keyspace::redis::error::{CommandError, Result};
+use keyspace::redis::error::Result;
 use keyspace::redis::reply::Reply;
+use keyspace::value::{Value, ValueKind};
 
 use super::errors;
 use crate::editor::Editor;
-use crate::node::{Node, Reader, Type, document_of};
+use crate::node::{Node, Reader, Type, document_of, is_json_string};
 use crate::path::Path;
 
 /// The key and the path of a command.
@@ -78,17 +80,40 @@ impl Target {
         Ok(Found::Reply(Reply::Array(replies)))
     }
 
-    /// The document at the key, for a command that changes it.
-    pub(super) fn writable<'a>(&self, db: &'a Keyspace<'_>) -> Result<Option<&'a Json>> {
-        let Some(item) = db.item(&self.key)? else { return Ok(None) };
-        match item.value.as_document() {
-            Some(document) => Ok(Some(document)),
-            None if document_of(&item.value, &db.budget)?.is_some() => Err(CommandError::Refused(
-                "WRONGTYPE JSON commands can only read a value that was written with PUT /kv"
-                    .into(),
-            )),
-            None => Err(errors::wrong_key_type()),
+    /// Whether the key exists. Fails if it has neither a document nor a JSON string.
+    pub(super) fn exists(&self, db: &Keyspace<'_>) -> Result<bool> {
+        match db.item(&self.key)? {
+            None => Ok(false),
+            Some(item) if item.value.as_document().is_some() || is_json_string(&item.value) => {
+                Ok(true)
+            }
+            Some(_) => Err(errors::wrong_key_type()),
         }
+    }
+
+    /// How the key spells its numbers: a string from the HTTP API keeps their digits.
+    pub(super) fn numbers(&self, db: &Keyspace<'_>) -> Result<Numbers> {
+        let is_string = db.item(&self.key)?.is_some_and(|item| item.value.as_string().is_some());
+        Ok(if is_string { Numbers::AsWritten } else { Numbers::Canonical })
+    }
+
+    /// Writes the whole value. Unlike `SET`, that keeps the key's expiry. A string stays a string,
+    /// unless only a document could hold the new value for later commands.
+    pub(super) fn store(&self, db: &mut Keyspace<'_>, json: Json, event: KeyEvent) -> Result<()> {
+        let value = match self.numbers(db)? {
+            Numbers::Canonical => Value::collection(json.into()),
+            Numbers::AsWritten => {
+                let string = Value { kind: ValueKind::Json, data: json.text().into() };
+                if is_json_string(&string) {
+                    string
+                } else {
+                    Value::collection(Json::parse(&string.content(), &db.budget)?.into())
+                }
+            }
+        };
+
+        let expires = db.item(&self.key)?.map_or(Expiry::NEVER, |item| item.expires);
+        db.put(&self.key, value, expires, event).map(drop)
     }
 
     /// Calls `change` with all matches in an existing document, and records its changes as one
@@ -99,13 +124,19 @@ impl Target {
         event: KeyEvent,
         change: &mut dyn FnMut(&mut Editor<'_>, Vec<Node<'_>>) -> Result<()>,
     ) -> Result<usize> {
-        let document = self.writable(db)?.ok_or_else(errors::no_key)?;
-        let reader = Reader::new(document, &db.budget)?;
+        let mut document = readable(db, &self.key)?.ok_or_else(errors::no_key)?;
+        let reader = Reader::new(&document, &db.budget)?;
         let mut editor = Editor::new(&reader);
         change(&mut editor, self.path.select(&reader)?)?;
 
         let count = editor.normalize();
-        if let Some(mutation) = editor.finish(db.context.value_bytes_max)? {
+        let Some(mutation) = editor.finish(db.context.value_bytes_max)? else { return Ok(count) };
+        if self.numbers(db)? == Numbers::AsWritten {
+            document.apply(&mutation);
+            self.store(db, document, event)?;
+        } else {
+            // While a copy shares its blocks, the mutation would have to copy them.
+            drop(document);
             db.mutate(&self.key, mutation, event)?;
         }
         Ok(count)
@@ -146,7 +177,7 @@ impl Target {
     }
 }
 
-/// The document at a key, for a command that only reads it.
+/// The document at a key.
 pub(super) fn readable(db: &Keyspace<'_>, key: &Key) -> Result<Option<Json>> {
     let Some(item) = db.item(key)? else { return Ok(None) };
     document_of(&item.value, &db.budget)?.map(Some).ok_or_else(errors::wrong_key_type)

@@ -4,11 +4,9 @@ use bytes::Bytes;
 use keyspace::Keyspace;
 use keyspace::collections::json::{Json, canonical};
 use keyspace::event::KeyEvent;
-use keyspace::item::Expiry;
 use keyspace::redis::args::Args;
 use keyspace::redis::error::{CommandError, Result};
 use keyspace::redis::reply::Reply;
-use keyspace::value::Value;
 
 use super::errors;
 use super::target::Target;
@@ -83,16 +81,17 @@ fn set_value(
     condition: Condition,
     event: KeyEvent,
 ) -> Result<bool> {
-    let exists = target.writable(db)?.is_some();
+    let exists = target.exists(db)?;
+    let numbers = target.numbers(db)?;
     if !exists || target.path.is_root() {
-        let document = Json::parse(json, &db.budget)?;
+        let document = Json::parse_with(json, numbers, &db.budget)?;
         if !condition.allows(exists) {
             return Ok(false);
         }
         return set_root(db, target, document, event).map(|()| true);
     }
 
-    let text = Bytes::from(canonical(json, &db.budget)?);
+    let text = Bytes::from(canonical(json, numbers, &db.budget)?);
     let changes = target.write(db, event, &mut |editor, matches| {
         if !condition.allows(!matches.is_empty()) {
             return Ok(());
@@ -105,7 +104,7 @@ fn set_value(
     Ok(changes > 0)
 }
 
-/// Creates or replaces a document. Unlike `SET`, that keeps the key's expiry.
+/// Creates or replaces a document.
 pub(super) fn set_root(
     db: &mut Keyspace<'_>,
     target: &Target,
@@ -115,8 +114,7 @@ pub(super) fn set_root(
     if !target.path.is_root() {
         return Err(CommandError::error("new objects must be created at the root"));
     }
-    let expires = db.item(&target.key)?.map_or(Expiry::NEVER, |item| item.expires);
-    db.put(&target.key, Value::collection(document.into()), expires, event).map(drop)
+    target.store(db, document, event)
 }
 
 /// Adds the member that a path without a match names, if its parent is an object.
@@ -138,14 +136,13 @@ pub(super) fn add_member(editor: &mut Editor<'_>, path: &Path, text: &[u8]) -> R
 /// `JSON.DEL key [path]`
 pub(super) fn del(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = Target::parse_last(args)?;
-    if target.writable(db)?.is_none() {
+    if !target.exists(db)? {
         return Ok(Reply::Integer(0));
     }
     if target.path.is_root() {
         return db.delete(&target.key, KeyEvent::JsonDel).map(Reply::count);
     }
 
-    // A filter can match a root that is a scalar. That removes the last block, and so the key.
     let removed = target.write(db, KeyEvent::JsonDel, &mut |editor, matches| {
         matches.into_iter().try_for_each(|node| editor.remove(node))
     })?;

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use keyspace::redis::error::{CommandError, Result};
 
@@ -16,14 +17,20 @@ use crate::node::{Node, Scalar, Type, clamp_index};
 /// What an evaluation computes only once, because it doesn't depend on the tested node.
 #[derive(Default)]
 struct Cache<'a> {
-    /// The values of the operands that begin with `$`, by their ids.
-    operands: BTreeMap<usize, Option<Node<'a>>>,
+    /// The matches of the operands that begin with `$`, by their ids.
+    operands: BTreeMap<usize, Rc<[Node<'a>]>>,
+    /// The memory of those matches, which stays reserved.
+    bytes: usize,
     patterns: Patterns,
 }
 
 /// The matches of some segments, from the node `start`.
 pub(super) fn select<'a>(segments: &[Segment], start: Node<'a>) -> Result<Vec<Node<'a>>> {
-    select_with(segments, start, &mut Cache::default())
+    let budget = start.reader.budget;
+    let reserved = budget.reserved();
+    let matches = select_with(segments, start, &mut Cache::default());
+    budget.set_reserved(reserved);
+    matches
 }
 
 fn select_with<'a>(
@@ -31,11 +38,8 @@ fn select_with<'a>(
     start: Node<'a>,
     cache: &mut Cache<'a>,
 ) -> Result<Vec<Node<'a>>> {
-    let budget = start.reader.budget;
-    let reserved = budget.reserved();
-
-    let matches = segments.iter().try_fold(vec![start], |nodes, segment| {
-        budget.step(0)?;
+    segments.iter().try_fold(vec![start], |nodes, segment| {
+        start.reader.budget.step(0)?;
         let mut matches = Vec::new();
         for node in nodes {
             segment.selector.apply(node, &mut matches, cache)?;
@@ -44,10 +48,7 @@ fn select_with<'a>(
             }
         }
         Ok(matches)
-    });
-
-    budget.set_reserved(reserved);
-    matches
+    })
 }
 
 impl Selector {
@@ -110,14 +111,15 @@ impl Selector {
                     add(Some(child?))?;
                 }
             }
-            Self::Filter(filter) if node.is_container() => {
+            Self::Filter(filter) => {
                 for child in node.children() {
                     let child = child?;
-                    add(filter.accepts(child, cache)?.then_some(child))?;
+                    let (reserved, cached) = (budget.reserved(), cache.bytes);
+                    let is_accepted = filter.accepts(child, cache)?;
+                    budget.set_reserved(reserved + cache.bytes - cached);
+                    add(is_accepted.then_some(child))?;
                 }
             }
-            // As in Redis, a filter on a scalar tests the scalar itself.
-            Self::Filter(filter) => add(filter.accepts(node, cache)?.then_some(node))?,
         }
         Ok(())
     }
@@ -143,40 +145,64 @@ impl Filter {
                 }
                 Ok(true)
             }
-            Self::Exists(operand) => Ok(operand.evaluate(node, cache)?.is_some()),
+            Self::Exists(operand) => Ok(operand.evaluate(node, cache)?.iter().next().is_some()),
             Self::Compare(left, holds, right) => {
-                let order = match (left.evaluate(node, cache)?, right.evaluate(node, cache)?) {
-                    (Some(left), Some(right)) => left.compare(right)?,
-                    _ => None,
-                };
-                Ok(holds(order))
+                // A comparison holds if it does for any pair of values. Only `!=` holds without an
+                // order, and it is the negation of `==`.
+                let is_negated = holds(None);
+                let (left, right) = (left.evaluate(node, cache)?, right.evaluate(node, cache)?);
+                for left in left.iter() {
+                    for right in right.iter() {
+                        node.reader.budget.step(left.literal_bytes() + right.literal_bytes())?;
+                        if holds(left.compare(right)?) != is_negated {
+                            return Ok(!is_negated);
+                        }
+                    }
+                }
+                Ok(is_negated)
             }
             Self::Matches { text, pattern } => matches_pattern(text, pattern, node, cache),
         }
     }
 }
 
-/// `=~` holds only for two strings.
+/// `=~` holds if any pattern matches any text. Both must be strings.
 fn matches_pattern<'a>(
     text: &Operand,
     pattern: &Operand,
     node: Node<'a>,
     cache: &mut Cache<'a>,
 ) -> Result<bool> {
+    let budget = node.reader.budget;
     let is_literal = matches!(pattern, Operand::Literal(_));
-    let text = text.evaluate(node, cache)?.map_or(Ok(None), Term::scalar)?;
-    let pattern = pattern.evaluate(node, cache)?.map_or(Ok(None), Term::scalar)?;
-    let Some(Scalar::String(text)) = text.as_deref() else { return Ok(false) };
-    let Some(Scalar::String(pattern)) = pattern.as_deref() else { return Ok(false) };
+    let (texts, patterns) = (text.evaluate(node, cache)?, pattern.evaluate(node, cache)?);
 
-    match cache.patterns.is_match(pattern, text, node.reader.budget) {
-        // As in Redis, an invalid pattern in the document matches nothing.
-        Err(CommandError::Refused(_)) if !is_literal => Ok(false),
-        result => result,
+    for text in texts.iter() {
+        let text = text.scalar()?;
+        let Some(Scalar::String(text)) = text.as_deref() else { continue };
+        for pattern in patterns.iter() {
+            budget.step(pattern.literal_bytes())?;
+            let pattern = pattern.scalar()?;
+            let Some(Scalar::String(pattern)) = pattern.as_deref() else { continue };
+            match cache.patterns.is_match(pattern, text, budget) {
+                Ok(false) => {}
+                // As in Redis, an invalid pattern in the document matches nothing.
+                Err(CommandError::Refused(_)) if !is_literal => {}
+                result => return result,
+            }
+        }
     }
+    Ok(false)
 }
 
-/// The value of an operand.
+/// The values of an operand.
+enum Terms<'path, 'a> {
+    Literal(&'path Scalar),
+    Matches(Vec<Node<'a>>),
+    Cached(Rc<[Node<'a>]>),
+}
+
+/// One of them.
 #[derive(Clone, Copy)]
 enum Term<'path, 'a> {
     Literal(&'path Scalar),
@@ -184,32 +210,39 @@ enum Term<'path, 'a> {
 }
 
 impl Operand {
-    /// As in Redis, a path has a value only if it has exactly one match.
-    fn evaluate<'a>(
-        &self,
-        current: Node<'a>,
-        cache: &mut Cache<'a>,
-    ) -> Result<Option<Term<'_, 'a>>> {
-        // A literal pays for its comparison here, and a node when its text is read.
-        let bytes = if let Self::Literal(Scalar::String(text)) = self { text.len() } else { 0 };
-        current.reader.budget.step(bytes)?;
-
-        let only = |matches: Vec<Node<'a>>| (matches.len() == 1).then(|| matches[0]);
-        let node = match self {
-            Self::Literal(scalar) => return Ok(Some(Term::Literal(scalar))),
-            Self::Relative(segments) => only(select_with(segments, current, cache)?),
-            Self::Absolute { id, .. } if cache.operands.contains_key(id) => cache.operands[id],
+    fn evaluate<'a>(&self, current: Node<'a>, cache: &mut Cache<'a>) -> Result<Terms<'_, 'a>> {
+        Ok(match self {
+            Self::Literal(scalar) => Terms::Literal(scalar),
+            Self::Relative(segments) => Terms::Matches(select_with(segments, current, cache)?),
             Self::Absolute { id, segments } => {
-                let node = only(select_with(segments, current.reader.root(), cache)?);
-                cache.operands.insert(*id, node);
-                node
+                if !cache.operands.contains_key(id) {
+                    let matches = select_with(segments, current.reader.root(), cache)?;
+                    cache.bytes += size_of_val(&matches[..]);
+                    cache.operands.insert(*id, matches.into());
+                }
+                Terms::Cached(Rc::clone(&cache.operands[id]))
             }
+        })
+    }
+}
+
+impl<'path, 'a> Terms<'path, 'a> {
+    fn iter(&self) -> impl Iterator<Item = Term<'path, 'a>> {
+        let (literal, nodes) = match self {
+            Self::Literal(scalar) => (Some(Term::Literal(scalar)), &[][..]),
+            Self::Matches(nodes) => (None, &nodes[..]),
+            Self::Cached(nodes) => (None, &nodes[..]),
         };
-        Ok(node.map(Term::Node))
+        literal.into_iter().chain(nodes.iter().copied().map(Term::Node))
     }
 }
 
 impl<'path> Term<'path, '_> {
+    /// What a comparison must charge for the term. A node pays when its text is read.
+    fn literal_bytes(self) -> usize {
+        if let Self::Literal(Scalar::String(text)) = self { text.len() } else { 0 }
+    }
+
     /// Arrays and objects are either equal, or have no order.
     fn compare(self, other: Self) -> Result<Option<Ordering>> {
         if let (Some(left), Some(right)) = (self.scalar()?, other.scalar()?) {

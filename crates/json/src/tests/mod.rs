@@ -283,14 +283,27 @@ fn a_path_pays_for_the_bytes_that_it_parses_and_compares() {
 }
 
 #[test]
-fn an_object_of_the_http_api_is_read_but_not_changed() {
+fn an_object_of_the_http_api_is_changed_by_path_and_keeps_its_other_members() {
+    let string = |json: &str| Value::new(ValueKind::Json, json.to_owned().into()).unwrap();
+    let kept = r#""id":123456789012345678901234567890,"-1 \"2":[1.50,-1E+2,true,0]"#;
     let mut replica = Replica::default();
-    replica.store(Value::new(ValueKind::Json, r#"{ "\u0061": [1, 2] }"#.into()).unwrap());
+    replica.store(string(&format!(r#"{{ "\u0061": [1, 2], {kept} }}"#)));
     assert_eq!(replica.call(&["JSON.GET", "k", "$.a[ ?( @ > 1 ) ]"]), Reply::bulk("[2]"));
-    assert_eq!(replica.run("JSON.MGET k .a"), "([1,2])");
-    for command in ["JSON.SET k $ 1", "JSON.DEL k", "JSON.ARRPOP k .a"] {
-        assert!(replica.run(command).ends_with("written with PUT /kv"), "{command}");
-    }
+    assert_eq!(replica.run("JSON.MGET k .id"), "(123456789012345678901234567890)");
+    assert_eq!(replica.run("JSON.ARRINDEX k $.* 1.5"), "(:-1 nil :0)");
+
+    assert_eq!(replica.run("JSON.NUMINCRBY k .a[0] 4"), "5");
+    assert_eq!(replica.run("JSON.ARRAPPEND k .a 0.10"), ":3");
+    assert_eq!(replica.run(r#"JSON.MERGE k $ {"b":2.0E0}"#), "+OK");
+    assert_eq!(replica.stored().value, string(&format!(r#"{{"a":[5,2,0.10],{kept},"b":2.0E0}}"#)));
+
+    assert_eq!(replica.run("JSON.SET k $ [1.10]"), "+OK");
+    assert_eq!(replica.stored().value, string("[1.10]"));
+    assert_eq!(replica.run("JSON.SET k $ 1.10"), "+OK");
+    assert_eq!(replica.run("JSON.GET k"), "1.1");
+
+    replica.store(Value::string("[1]"));
+    assert!(replica.run("JSON.ARRPOP k").starts_with("-WRONGTYPE"));
 }
 
 #[test]

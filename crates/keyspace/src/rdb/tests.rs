@@ -9,7 +9,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::collections::Collection;
-use crate::collections::json::canonical;
+use crate::collections::json::{Numbers, canonical};
 use crate::collections::stream::EntryId;
 use crate::encoding::json::DEPTH_MAX;
 use crate::redis::names;
@@ -147,7 +147,8 @@ fn cbor_fixtures() -> impl Iterator<Item = (Vec<u8>, &'static str)> {
 #[test]
 fn a_document_in_cbor_has_the_text_that_redis_shows() {
     for (cbor, text) in cbor_fixtures() {
-        let expected = canonical(text.as_bytes(), &Budget::until(None)).expect("JSON");
+        let expected =
+            canonical(text.as_bytes(), Numbers::Canonical, &Budget::until(None)).expect("JSON");
         assert_eq!(restore_cbor(&cbor).map(String::into_bytes), Ok(expected), "{text}");
 
         for len in 0..cbor.len() {

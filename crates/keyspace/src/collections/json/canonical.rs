@@ -6,12 +6,14 @@
 //!
 //! The result has no white space, and one spelling of each string and number, so names can be
 //! compared byte by byte. As in Redis, a repeated name keeps its first position and its last value.
+//! Numbers can also [keep their digits](Numbers::AsWritten).
 
 use std::fmt;
 
 use serde::Serialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
+use super::Lexer;
 use crate::encoding::json::DEPTH_MAX;
 use crate::limits::DOCUMENT_BYTES_MAX;
 use crate::redis::budget::Budget;
@@ -22,16 +24,27 @@ pub(super) const TOO_DEEP: &str = "recursion limit exceeded";
 const STRING_BYTES_PER_MICROSECOND: usize = 256;
 const SORTED_NAMES_PER_MICROSECOND: usize = 4;
 
+/// How the numbers of a text are spelled in the result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Numbers {
+    /// As in Redis: what is no integer of 64 bits becomes a double.
+    Canonical,
+    /// As in the text.
+    AsWritten,
+}
+
 /// The canonical form of a JSON text.
 ///
 /// # Errors
 /// If the text is invalid, or the result exceeds [`DEPTH_MAX`] or [`DOCUMENT_BYTES_MAX`].
-pub fn canonical(text: &[u8], budget: &Budget) -> Result<Vec<u8>> {
+pub fn canonical(text: &[u8], numbers: Numbers, budget: &Budget) -> Result<Vec<u8>> {
     budget.afford(text.len() / STRING_BYTES_PER_MICROSECOND)?;
     budget.step(text.len())?;
 
     let output = Vec::with_capacity(text.len().min(DOCUMENT_BYTES_MAX));
-    let mut writer = Writer { output, depth: 0, members: Vec::new(), budget, failure: None };
+    let unread = (numbers == Numbers::AsWritten).then_some(text);
+    let mut writer =
+        Writer { output, unread, depth: 0, members: Vec::new(), budget, failure: None };
     let mut parser = serde_json::Deserializer::from_slice(text);
     match (&mut writer).deserialize(&mut parser).and_then(|()| parser.end()) {
         Ok(()) => writer.offset().map(|_| writer.output),
@@ -48,6 +61,8 @@ pub(crate) fn too_large(bytes_max: usize) -> CommandError {
 /// Writes each value that the parser visits.
 struct Writer<'a> {
     output: Vec<u8>,
+    /// The text after the last number, if numbers are copied from it.
+    unread: Option<&'a [u8]>,
     depth: usize,
     /// The members of all open objects.
     members: Vec<Member>,
@@ -84,6 +99,20 @@ impl Writer<'_> {
 
     fn scalar<E: Error>(&mut self, value: impl Serialize) -> Result<(), E> {
         serde_json::to_writer(&mut self.output, &value).map_err(E::custom)
+    }
+
+    /// The parser gives only the value of a number, so its digits are looked up in the text.
+    fn number<E: Error>(&mut self, value: impl Serialize) -> Result<(), E> {
+        let Some(text) = self.unread else { return self.scalar(value) };
+        let mut lexer = Lexer::default();
+        let is_start = |byte: &u8| lexer.advance(*byte) && matches!(byte, b'-' | b'0'..=b'9');
+        let text = &text[text.iter().position(is_start).unwrap_or(text.len())..];
+
+        let is_part = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
+        let (digits, rest) = text.split_at(text.iter().take_while(is_part).count());
+        self.output.extend_from_slice(digits);
+        self.unread = Some(rest);
+        Ok(())
     }
 
     fn open<E: Error>(&mut self, bracket: u8) -> Result<(), E> {
@@ -151,15 +180,15 @@ impl<'de> Visitor<'de> for &mut Writer<'_> {
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
-        self.scalar(value)
+        self.number(value)
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        self.scalar(value)
+        self.number(value)
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        self.scalar(value)
+        self.number(value)
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<(), E> {

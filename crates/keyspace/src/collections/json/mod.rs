@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize, de};
 
 pub use self::blocks::{Blocks, Delimiter, Lexer, Replacement};
 use self::blocks::{HEADER_BYTES, Header};
-pub use self::canonical::canonical;
 pub(crate) use self::canonical::too_large;
+pub use self::canonical::{Numbers, canonical};
 use crate::collections::{ELEMENT_OVERHEAD_BYTES, Element, List, PageSpace, encoding};
 use crate::redis::budget::Budget;
 use crate::redis::error::Result;
@@ -69,7 +69,15 @@ impl Json {
     /// # Errors
     /// As [`canonical()`].
     pub fn parse(text: &[u8], budget: &Budget) -> Result<Self> {
-        let blocks = blocks::split(&canonical(text, budget)?, Lexer::default(), budget)?;
+        Self::parse_with(text, Numbers::Canonical, budget)
+    }
+
+    /// The same, with a choice of how numbers are spelled. A stored document has canonical ones.
+    ///
+    /// # Errors
+    /// As [`canonical()`].
+    pub fn parse_with(text: &[u8], numbers: Numbers, budget: &Budget) -> Result<Self> {
+        let blocks = blocks::split(&canonical(text, numbers, budget)?, Lexer::default(), budget)?;
         Ok(List::from_iter(blocks).into())
     }
 
@@ -105,7 +113,8 @@ impl Json {
         self.clone()
     }
 
-    pub(super) fn apply(&mut self, JsonMutation::Splice(splices): &JsonMutation) {
+    /// Applies a mutation.
+    pub fn apply(&mut self, JsonMutation::Splice(splices): &JsonMutation) {
         for splice in splices {
             self.blocks.splice(splice.index, splice.removed, &splice.blocks);
         }
