@@ -71,6 +71,11 @@ pub struct DatabaseArgs {
 }
 
 impl DatabaseArgs {
+    /// The database of a key.
+    pub(crate) fn number(self) -> u8 {
+        self.db.unwrap_or(0)
+    }
+
     /// A key as HTTP names it. An empty one stays empty, and so invalid.
     pub(crate) fn key(self, key: &str) -> String {
         names::in_database(self.db.filter(|_| !key.is_empty()).unwrap_or(0), key)

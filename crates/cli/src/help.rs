@@ -6,7 +6,7 @@ use clap::{Arg, Command};
 const SECTIONS: [(&str, &str); 6] = [
     ("Run a server", "dev node redis-server shard coordinator"),
     ("Read and write keys", "get put del touch incr txn batch scan count watch lock"),
-    ("Move and protect data", "migrate backup restore archive"),
+    ("Move and protect data", "import migrate backup restore archive"),
     ("Operate a cluster", "status config user cert member ring cluster route bench"),
     ("Inspect a stopped replica", "check dump repair"),
     ("Set up a shell", "completions man"),

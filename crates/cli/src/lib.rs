@@ -24,7 +24,7 @@ pub use crate::admin::member::{Forecast, LeaderMove};
 pub use crate::admin::ring::RingCommand;
 use crate::admin::{cert, config, member, status, user};
 use crate::keys::{bench, lock, read, write};
-use crate::transfer::migrate;
+use crate::transfer::{import, migrate};
 
 #[expect(missing_docs, reason = "clap would show them instead of the help of each command")]
 #[derive(Subcommand, Debug)]
@@ -44,6 +44,7 @@ pub enum ClientCommand {
     Status(status::StatusArgs),
     Member(member::MemberArgs),
     Cluster(member::ClusterArgs),
+    Import(import::ImportArgs),
     Migrate(migrate::MigrateArgs),
     Bench(Box<bench::BenchArgs>),
     Cert(cert::CertArgs),
@@ -70,6 +71,7 @@ impl ClientCommand {
             Self::Status(args) => Box::pin(args.run()),
             Self::Member(args) => Box::pin(args.run(forecast)),
             Self::Cluster(args) => Box::pin(args.run()),
+            Self::Import(args) => Box::pin(args.run()),
             Self::Migrate(args) => Box::pin(args.run()),
             Self::Bench(args) => Box::pin(args.run()),
             Self::Cert(args) => Box::pin(async { args.run() }),

@@ -25,6 +25,15 @@ impl Client {
         key: &str,
         options: &ReadOptions,
     ) -> Result<Option<Item>, ClientError> {
+        Ok(self.get_typed(key, options).await?.map(|(item, _)| item))
+    }
+
+    /// As [`Client::get_with`]. If the value is the JSON of a collection, also returns its type.
+    pub async fn get_typed(
+        &self,
+        key: &str,
+        options: &ReadOptions,
+    ) -> Result<Option<(Item, Option<Kind>)>, ClientError> {
         let mut consistency = options.consistency;
         let mut at_least = options.at_least.clone();
         if consistency == Consistency::Stale {
@@ -52,7 +61,10 @@ impl Client {
 
         let mut response = read(0).await?;
         let Some(first) = response.item()? else { return Ok(None) };
-        let Some((mut whole, mut next)) = page(&response, &first)? else { return Ok(Some(first)) };
+        let kind = kind(&response);
+        let Some((mut whole, mut next)) = page(&response, &first)? else {
+            return Ok(Some((first, kind)));
+        };
 
         while let Some(from) = next {
             response = read(from).await?;
@@ -66,8 +78,12 @@ impl Client {
 
         let value =
             Value { kind: ValueKind::Json, data: Value::collection(whole).content().into() };
-        Ok(Some(Item { value, ..first }))
+        Ok(Some((Item { value, ..first }, kind)))
     }
+}
+
+fn kind(response: &HttpResponse) -> Option<Kind> {
+    serde_json::from_value(response.header(&HEADER_TYPE)?.into()).ok()
 }
 
 /// If the response is a page: its elements, and where the next one starts.
@@ -78,7 +94,7 @@ fn page(
     let Some(page) = response.header(&HEADER_PAGE) else { return Ok(None) };
     let parse = || {
         let (to, of) = page.split_once('-')?.1.split_once('/')?;
-        let kind: Kind = serde_json::from_value(response.header(&HEADER_TYPE)?.into()).ok()?;
+        let kind = kind(response)?;
         let elements =
             Collection::parse_json(kind, str::from_utf8(&item.value.data.bytes()).ok()?).ok()?;
         Some((elements, Some(to.parse().ok()?).filter(|_| to != of)))

@@ -30,6 +30,7 @@ mod indexes;
 mod load;
 mod probe;
 mod progress;
+pub mod records;
 mod sorted;
 mod source;
 mod target;

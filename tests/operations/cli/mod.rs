@@ -1,5 +1,6 @@
 //! The command line: what commands print, how they exit, and what they refuse.
 
+mod import;
 mod mistakes;
 mod saved_files;
 mod waiting;

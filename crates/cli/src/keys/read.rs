@@ -1,22 +1,31 @@
 //! Commands that read: `sage get`, `scan`, `count` and `watch`.
 
+use std::mem;
 use std::process::ExitCode;
 
+use anyhow::ensure;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
+use keyspace::collections::Collection;
 use keyspace::redis::names;
-use sagedb_base::limits::SCAN_LIMIT_MAX;
-use sagedb_client::{ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
+use sagedb_base::limits::{SCAN_LIMIT_MAX, VALUE_BYTES_MAX};
+use sagedb_client::{Client, ReadOptions, ScanOptions, WatchEvent, WatchOptions, Watched};
+use sagedb_protocol::backup::{pages, render_line};
+use sagedb_types::code::Code;
 use sagedb_types::http::{CountBody, GetBody, ItemBody};
-use sagedb_types::kv::consistency::GroupIndex;
+use sagedb_types::key::Key;
+use sagedb_types::kv::consistency::{Consistency, GroupIndex};
 use sagedb_types::kv::scan::Listed;
-use sagedb_types::value::ValueKind;
+use sagedb_types::value::{Value, ValueKind};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::args::{ConsistencyArgs, DatabaseArgs, RemoteArgs, ScopeArgs};
 use crate::output::{Format, complain, print, print_line, visible};
+
+/// How often a scan reads a large collection that changes meanwhile.
+const COLLECTION_READS_MAX: usize = 5;
 
 /// Print the value of a key
 ///
@@ -96,7 +105,8 @@ impl PrefixArgs {
 
 /// List keys and values in order
 ///
-/// Exits with 1 if there are none.
+/// With -o json, all values are whole, and `sage restore` loads the output. Exits with 1 if there
+/// are no keys.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example: all keys with a prefix, the last ten keys, and a range of keys for a script
@@ -152,7 +162,14 @@ impl ScanKeysArgs {
 
             let mut lines = Vec::new();
             for item in &page.items {
-                write_item(item, self.remote.form.output, &mut lines);
+                if item.page.is_some() && self.remote.form.output == Format::Json {
+                    write_whole(&client, &item.key, self.read.consistency, &mut lines).await?;
+                    if !print(&mem::take(&mut lines))? {
+                        return Ok(ExitCode::SUCCESS);
+                    }
+                } else {
+                    write_item(item, self.remote.form.output, &mut lines);
+                }
                 exit = ExitCode::SUCCESS;
             }
             let has_reader = print(&lines)?;
@@ -169,6 +186,40 @@ impl ScanKeysArgs {
         }
         Ok(exit)
     }
+}
+
+/// Writes all of a collection of which a scan has only the first page. It gets one line, unless
+/// that would be too long for `sage restore`.
+async fn write_whole(
+    client: &Client,
+    key: &Key,
+    consistency: Consistency,
+    lines: &mut Vec<u8>,
+) -> anyhow::Result<()> {
+    let options = ReadOptions { consistency, ..ReadOptions::default() };
+    let mut attempts = 1..COLLECTION_READS_MAX;
+    let found = loop {
+        match client.get_typed(key.as_str(), &options).await {
+            Err(error) if error.has_code(Code::VersionMismatch) => ensure!(
+                attempts.next().is_some(),
+                "the key {key:?} keeps changing while it is read; export it with sage backup"
+            ),
+            found => break found?,
+        }
+    };
+
+    let Some((mut item, kind)) = found else { return Ok(()) };
+    if let Some(kind) = kind {
+        let json = item.value.content();
+        item.value = Value::collection(Collection::parse_json(kind, str::from_utf8(&json)?)?);
+    }
+
+    if item.value.data.len() <= VALUE_BYTES_MAX {
+        render_line(key, (item, None), lines);
+    } else {
+        pages(item).for_each(|page| render_line(key, page, lines));
+    }
+    Ok(())
 }
 
 /// Writes one line: JSON, or the key and its value with a tab between them.

@@ -2,6 +2,7 @@
 //! is optimized.
 
 pub mod backup;
+pub(crate) mod import;
 pub(crate) mod migrate;
 mod preflight;
 pub mod replace;

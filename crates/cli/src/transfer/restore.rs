@@ -66,7 +66,7 @@ impl Restore<'_> {
                 let held = self.client.count(self.prefix).await?;
                 ensure!(
                     held == 0,
-                    "the cluster holds {}; --merge says which value wins: cluster, file or newest",
+                    "the cluster holds {}; --merge says which value wins, such as cluster or file",
                     key_count(held)
                 );
             }
