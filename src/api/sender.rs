@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use sagedb_types::error::{Error, NotAllowed};
 use sagedb_types::host;
 use sagedb_types::http::HEADER_IDEMPOTENCY_KEY;
-use sagedb_types::kv::write_id::{IdempotencyKey, WriteId};
+use sagedb_types::kv::write_id::IdempotencyKey;
 use sagedb_users::denials::DenialReason;
 use sagedb_users::{DEFAULT_USER, Denial, Login, User, Users};
 
@@ -212,15 +212,14 @@ pub(super) fn log_change(what: &str, change: &impl Debug) {
 }
 
 /// The idempotency key of a write. Each user has a separate namespace.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<WriteId>, Error> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<IdempotencyKey>, Error> {
     let name = &HEADER_IDEMPOTENCY_KEY;
     let key = single(headers, name)?.map(IdempotencyKey::new).transpose();
     let key = key.map_err(|error| invalid(name.as_str(), error.to_string()))?;
-    let key = match current_user() {
+    Ok(match current_user() {
         Some(user) => key.and_then(|key| user.own(&key)),
         None => key,
-    };
-    Ok(key.map(WriteId::Key))
+    })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use keyspace::redis::error::CommandError;
 use sagedb_base::presence::Presence;
 use sagedb_base::socket::SocketProbe;
 use sagedb_protocol::redis::{Argv, UnitResult};
+use sagedb_types::kv::write_id::IdempotencyKey;
 use sagedb_users::Login;
 
 use crate::backend::ResultFuture;
@@ -38,6 +39,8 @@ pub struct CommandRequest {
     pub commands: Vec<Result<Argv, CommandError>>,
     /// Whether the commands are one transaction, instead of a pipeline.
     pub is_transaction: bool,
+    /// Makes a command or a transaction take effect once.
+    pub idempotency_key: Option<IdempotencyKey>,
     /// The Redis database.
     pub database: u8,
     /// `None` for a client without credentials.

@@ -38,6 +38,7 @@ use futures::future::BoxFuture;
 use keyspace::effect::Predecessors;
 use parking_lot::Mutex;
 use sagedb_protocol::command::ClientWrite;
+use sagedb_protocol::cross_shard::TxnKey;
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::redis::{Receipt, RedisClient, UnitResult};
 use sagedb_protocol::settings::Settings;
@@ -161,6 +162,8 @@ pub(crate) struct Origin<'a> {
     pub(crate) published: &'a Mutex<Predecessors>,
     /// If set, execution adds the changes that the units are known to have made.
     pub(crate) receipt: Option<&'a Mutex<Receipt>>,
+    /// If set, there is only one unit, which takes effect once for this key.
+    pub(crate) idempotency_key: Option<&'a TxnKey>,
     /// The group that should execute units without keys.
     pub(crate) group: Option<GroupId>,
     /// Whether the client has routed the units: that group owns the slots of their declared keys.

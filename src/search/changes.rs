@@ -106,6 +106,7 @@ pub(super) async fn delete_documents(
         client: &client,
         published: &published,
         receipt: None,
+        idempotency_key: None,
         group: None,
         is_routed: false,
         order: None,

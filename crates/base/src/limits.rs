@@ -249,11 +249,15 @@ pub const IDEMPOTENCY_KEPT: Duration = Duration::from_secs(10 * 60);
 pub const IDEMPOTENCY_KEYS_ASSURED: usize = 256 * 1024;
 /// The newest idempotency keys that a group remembers whatever their age.
 pub const IDEMPOTENCY_KEYS_SPARED: usize = IDEMPOTENCY_KEYS_ASSURED / 2;
-/// The largest result that a group remembers for an `Idempotency-Key`, in bytes. Such results are
+/// The most bytes of long values that a group remembers for one `Idempotency-Key`. Such results are
 /// many, and are remembered for ten minutes.
 pub const KEY_ANSWER_BYTES_MAX: u64 = 4 * 1024;
-/// The most memory of all results for [`IDEMPOTENCY_KEYS_ASSURED`] idempotency keys, in bytes.
-/// Further results are not remembered.
+/// A value of at most this many bytes is always remembered.
+pub const KEY_SHORT_VALUE_BYTES_MAX: u64 = 64;
+/// The longest reply to Redis commands that is remembered for an `Idempotency-Key`, in bytes.
+pub const KEY_REPLY_BYTES_MAX: usize = 64 * 1024;
+/// The memory for the results of [`IDEMPOTENCY_KEYS_ASSURED`] idempotency keys, in bytes. Beyond
+/// it, long values are not remembered, and new keys need free memory.
 pub const TXN_ANSWERS_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The memory that one operation's result counts for besides its value, in bytes.
 pub const RESULT_OVERHEAD_BYTES: u64 = 96;

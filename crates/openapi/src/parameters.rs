@@ -9,7 +9,7 @@ use sagedb_base::limits::{
     WATCH_FILTERS_MAX,
 };
 use sagedb_types::http::search::{PATH_SEARCH, SEARCH_LIMIT_DEFAULT};
-use sagedb_types::http::{PATH_RING, PATH_TOUCH, PATH_WATCH};
+use sagedb_types::http::{PATH_KV, PATH_RING, PATH_TOUCH, PATH_WATCH};
 use serde_json::{Value as Json, json};
 
 const DURATION: &str = "0*[1-9][0-9]*(ms|s|m|h|d)";
@@ -62,6 +62,11 @@ static QUERY: LazyLock<Json> = LazyLock::new(|| {
                      {timeout}s, or {timeout_of_restore}s for a restore, and does not count slow \
                      transfers.")],
         "ttl": [text(DURATION), format!("{ttl}; forever by default.")],
+        PATH_KV: {
+            "ttl": [text(&format!("({DURATION}|keep)")),
+                format!("{ttl}; forever by default. With `keep`, the key keeps its expiry.")],
+            "type": [text("document"), "Store the JSON in the body as `JSON.SET` would."],
+        },
         PATH_TOUCH: {
             "ttl": [text(&format!("({DURATION}|none)")), format!("{ttl}; forever with `none`.")],
         },

@@ -17,9 +17,9 @@ use sagedb_types::http::telemetry::TelemetryBody;
 use sagedb_types::http::txn::{BatchBody, TxnBody};
 use sagedb_types::http::users::{UserChangesBody, UsersBody};
 use sagedb_types::http::{
-    CONTENT_BYTES, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody, CountBody, DeletedBody,
-    ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody, ReadyBody, ReplicaStatus,
-    RestoredBody, RouteBody, TargetsBody, WriteBody,
+    CONTENT_BYTES, CONTENT_EVENTS, CONTENT_HTML, CONTENT_JSON, CONTENT_TEXT, ClusterBody,
+    CountBody, DeletedBody, ErrorBody, GetBody, HealthBody, IndexBody, PATH_CLUSTER, PageBody,
+    ReadyBody, ReplicaStatus, RestoredBody, RouteBody, TargetsBody, WriteBody,
 };
 use serde_json::{Value as Json, json};
 use utoipa::OpenApi;
@@ -140,6 +140,9 @@ fn content(content: Content) -> Option<Json> {
             json!({CONTENT_JSON: {"schema": reference(name)}, CONTENT_HTML: text})
         }
         Content::Object => json!({CONTENT_JSON: {"schema": {"type": "object"}}}),
+        // OpenAPI 3.2 calls this `itemSchema`.
+        Content::Text(CONTENT_EVENTS) => json!({CONTENT_EVENTS: {"schema": text["schema"],
+            "x-itemSchema": reference("WatchEvent")}}),
         Content::Text(content_type) => json!({content_type: text}),
         // Most clients don't use `raw`, and need a type. With it, any JSON can come.
         Content::Read => {
@@ -241,6 +244,25 @@ fn schemas() -> Json {
     });
     schemas["BatchAnswer"] =
         json!({"type": "object", "properties": {"results": results}, "required": ["results"]});
+
+    schemas["WatchedItem"] = schemas["ItemBody"].clone();
+    schemas["WatchedItem"]["description"] =
+        "A changed key. It has no `value` after a deletion, or \
+        if it holds a collection, a large document, or a value that the server no longer has."
+            .into();
+    schemas["WatchedItem"]["properties"]["cause"] = json!({"type": "string",
+        "description": "the Redis keyspace event, such as `lpush`, unless `event` implies it"});
+    schemas["WatchEvent"] = json!({
+        "type": "object",
+        "description": "The fields of one server-sent event of a watch.",
+        "properties": {
+            "event": {"type": "string", "enum": ["put", "delete", "expire", "position"]},
+            "id": {"type": "string", "description": "resume after this with `Last-Event-ID`"},
+            "data": {"type": "string", "description": "`{}` for `position`",
+                "contentMediaType": CONTENT_JSON, "contentSchema": reference("WatchedItem")},
+        },
+        "required": ["event", "id", "data"],
+    });
 
     schemas["Command"] = json!({
         "type": "array",

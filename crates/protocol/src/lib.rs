@@ -5,6 +5,7 @@
 //! ```text
 //! peer          every request and reply between processes
 //! kv, redis     requests of clients on their way to a leader;  output: the result of a write
+//! remembered    what a retry with an idempotency key learns of that result
 //! blocking      commands that wait at their leader
 //! log, command  the entries of a log
 //! cross_shard   two-phase locking and two-phase commit
@@ -24,6 +25,7 @@ pub mod moves;
 pub mod output;
 pub mod peer;
 pub mod redis;
+pub mod remembered;
 pub mod search;
 pub mod selection;
 pub mod settings;

@@ -63,14 +63,14 @@ codes! {
     UnsupportedMediaType = "unsupported_media_type", 415, "the body is encoded, is a form with files, or is text that is not UTF-8";
     WrongShard = "wrong_shard", 421, "a replica was asked for a key that its shard does not own; `epoch` is the epoch of the shard's claim";
     IdempotencyKeyReused = "idempotency_key_reused", 422, "the idempotency key was used for another write";
-    ReplyDropped = "reply_dropped", 422, "the Redis command was executed, but its reply is too long, or needs `Upstash-Encoding: base64`";
+    ReplyDropped = "reply_dropped", 422, "the command or operation was executed, but its reply is too long, or needs `Upstash-Encoding: base64`";
     UpgradeRequired = "upgrade_required", 426, "the path is for processes of the cluster, which use another protocol";
     TooManyAttempts = "too_many_attempts", 429, "too many wrong tokens came from this address";
     Unavailable = "unavailable", 503, "the request can't be served now and was not executed";
     NoLeader = "no_leader", 503, "the shard has no leader now; the request was not executed";
     Overloaded = "overloaded", 503, "a queue is full; the request was not executed";
     OutcomeUnknown = "outcome_unknown", 504, "the write was sent; it may or may not take effect";
-    AnswerNotKept = "answer_not_kept", 504, "the transaction or batch was sent before, and its result is no longer known: it was too long to remember, or keys have moved between shards since";
+    AnswerNotKept = "answer_not_kept", 504, "the request was sent before, and its result is no longer known, as if keys of a batch have moved between shards since; a retry doesn't help";
     OutOfMemoryBudget = "out_of_memory_budget", 507, "the leader uses more memory than `--max-memory`; reads and deletes still work";
     DiskFull = "disk_full", 507, "the shard's disks are nearly full; reads and deletes still work";
 }

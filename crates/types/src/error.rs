@@ -61,10 +61,8 @@ pub enum Decline {
     /// `404`, `409` or `413`: the write, or an operation of the transaction, failed.
     #[error("{0}")]
     Impossible(Failure),
-    /// `504`: the transaction took effect earlier, but its result was not remembered.
-    #[error(
-        "the transaction took effect when it was first sent, but its result was too long to remember"
-    )]
+    /// `504`: the transaction was executed earlier, but its result was not remembered.
+    #[error("the request was executed when it was first sent, but its result is no longer known")]
     AnswerNotKept,
     /// `504`: the group remembers parts of a batch, but not these.
     #[error(
@@ -101,6 +99,7 @@ impl Decline {
                 | OpError::NotANumber => Code::NotAnInteger,
                 OpError::TooLong => Code::AnswerTooLarge,
                 OpError::Full => Code::ValueTooLarge,
+                OpError::NotKept => Code::ReplyDropped,
             },
             Self::AnswerNotKept | Self::Regrouped => Code::AnswerNotKept,
             Self::WrongShard(_) => Code::WrongShard,

@@ -19,7 +19,7 @@ use axum::response::Response;
 use keyspace::redis::error::CommandError;
 use sagedb_base::limits::TXN_BODY_BYTES_MAX;
 use sagedb_types::code::Code;
-use sagedb_types::error::{Error, WriteOutcome};
+use sagedb_types::error::{Decline, Error, WriteOutcome};
 use sagedb_types::http::CONTENT_JSON;
 
 use self::render::{Encoding, Failure, Results};
@@ -28,7 +28,7 @@ use crate::api::error::{error_body, invalid};
 use crate::api::headers::single;
 use crate::api::query::ApiCall;
 use crate::api::response::{json, plain};
-use crate::api::sender::{acquire, current_login};
+use crate::api::sender::{acquire, current_login, idempotency_key};
 use crate::api::state::Api;
 use crate::backend::{ClientSocket, CommandRequest};
 
@@ -60,6 +60,7 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
     let ApiCall { query, request } = call;
     let database = query.database()?;
     let encoding = encoding(request.headers())?;
+    let idempotency_key = idempotency_key(request.headers())?;
     let socket = request.extensions().get::<Arc<ClientSocket>>().cloned();
     let (Some(executor), Some(socket)) = (api.options.commands.clone(), socket) else {
         return Err(Error::unavailable("this process executes no Redis commands"));
@@ -87,7 +88,15 @@ async fn execute(api: &Api, call: ApiCall, form: Form) -> Result<Response, Error
 
     let is_transaction = form == Form::Transaction;
     let login = current_login();
-    let request = CommandRequest { commands, is_transaction, database, login, socket, response };
+    let request = CommandRequest {
+        commands,
+        is_transaction,
+        idempotency_key,
+        database,
+        login,
+        socket,
+        response,
+    };
     let delivery = match executor.execute(request, &mut render).await {
         Ok(delivery) => delivery,
         Err(error) => return Ok(refuse(&Failure::Command(error))),
@@ -120,7 +129,9 @@ fn encoding(headers: &HeaderMap) -> Result<Encoding, Error> {
 ///
 /// An error reply has no `outcome`: as in Redis, a script may fail after it has written.
 fn refuse(failure: &Failure) -> Response {
+    let reused = CommandError::error(Decline::IdempotencyKeyReused);
     let (code, outcome) = match failure {
+        Failure::Command(error) if *error == reused => (Code::IdempotencyKeyReused, None),
         Failure::Command(CommandError::Unavailable(_)) => {
             (Code::Unavailable, Some(WriteOutcome::NotApplied))
         }

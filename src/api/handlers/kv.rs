@@ -13,6 +13,7 @@ use sagedb_protocol::kv::{Get, Read, WriteRequest, Written};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::{Decline, Error};
 use sagedb_types::escaped;
+use sagedb_types::http::txn::{TypeName, lifetime_of_put, value_of};
 use sagedb_types::http::{
     CONTENT_BYTES, CONTENT_JSON, CONTENT_TEXT, GetBody, HEADER_EXPIRES, HEADER_PAGE, HEADER_TS,
     HEADER_TYPE, WriteBody,
@@ -55,7 +56,7 @@ impl<'a> KeyWriteRequest<'a> {
             kv: api.allow(|user| needs.on_key(user, &key))?,
             key,
             condition: condition(headers)?,
-            write_id: idempotency_key(headers)?,
+            write_id: idempotency_key(headers)?.map(WriteId::Key),
             deadline: call.query.deadline,
             _permit: acquire(&api.requests, 1)?,
         })
@@ -96,8 +97,13 @@ fn written(at: &GroupIndex, body: &WriteBody) -> Response {
 }
 
 pub(crate) async fn put(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {
-    let ttl_ms = call.query.ttl_ms()?;
+    let lifetime = lifetime_of_put(call.query.text("ttl"))?;
     let kind = value_kind(call.request.headers())?;
+    let is_document = match call.query.text("type") {
+        None => false,
+        Some("document") => true,
+        Some(_) => return Err(invalid("type", "must be document")),
+    };
     let mut target = KeyWriteRequest::of(&api, &call, rights::PUT)?;
 
     let max = api.options.max_value_bytes;
@@ -105,8 +111,14 @@ pub(crate) async fn put(api: Arc<Api>, call: ApiCall) -> Result<Response, Error>
         body::read(call.request.into_body(), max, &api.options.received, target.deadline).await?;
     target.deadline = body.deadline;
 
-    let value = Value::new(kind, body.data)?;
-    target.write(Write::Put { value, lifetime: ttl_ms.into() }).await
+    let value = if is_document {
+        let json = serde_json::from_slice(&body.data);
+        let json = json.map_err(|error| Error::InvalidJson(error.to_string()))?;
+        value_of(json, Some(TypeName::Document), max)?
+    } else {
+        Value::new(kind, body.data)?
+    };
+    target.write(Write::Put { value, lifetime }).await
 }
 
 pub(crate) async fn touch(api: Arc<Api>, call: ApiCall) -> Result<Response, Error> {

@@ -44,7 +44,7 @@ async fn parse<T: DeserializeOwned>(
     ApiCall { query, request }: ApiCall,
 ) -> Result<OpsRequest<T>, Error> {
     let deadline = query.deadline;
-    let write_id = idempotency_key(request.headers())?;
+    let write_id = idempotency_key(request.headers())?.map(WriteId::Key);
     let permit = acquire(&api.requests, 1)?;
 
     let body = request.into_body();

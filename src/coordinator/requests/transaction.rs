@@ -101,8 +101,8 @@ pub(super) struct TxnRetries<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     /// The keys that an attempt locks up front.
     pub(super) keys: BTreeSet<Key>,
-    /// One of them for which other transactions probably wait. Its group decides, because the
-    /// deciding group unlocks its keys one commit earlier than the others.
+    /// One of them whose group decides. That group unlocks its keys one commit earlier than the
+    /// others, which helps if other transactions wait for the key.
     pub(super) hot_key: Option<Key>,
     /// The client's idempotency key.
     key: Option<TxnKey>,

@@ -22,6 +22,7 @@ async fn execute(coordinator: &Coordinator, commands: &[&[&[u8]]]) -> Vec<Option
         client: &Arc::new(client),
         published: &Mutex::default(),
         receipt: None,
+        idempotency_key: None,
         group: None,
         is_routed: false,
         order: None,

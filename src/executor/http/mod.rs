@@ -209,14 +209,15 @@ fn top(db: &Keyspace<'_>, key: &Key, count: u32) -> Result<Option<Item>, EarlyEx
 /// Changes one key.
 fn change(db: &mut Keyspace<'_>, key: &Key, write: &Write) -> Result<KeyWritten, EarlyExit> {
     let now = db.now();
-    let expiry = |lifetime| match lifetime {
-        Lifetime::Forever => Expiry::NEVER,
-        Lifetime::Ms(ttl_ms) => Expiry::after(now, ttl_ms),
-    };
-
     let item = db.item(key)?;
     let existed = item.is_some();
     let held_expiry = item.map(|item| item.expires);
+    let expiry = |lifetime| match lifetime {
+        Lifetime::Forever => Expiry::NEVER,
+        Lifetime::Ms(ttl_ms) => Expiry::after(now, ttl_ms),
+        Lifetime::Keep => held_expiry.unwrap_or(Expiry::NEVER),
+    };
+
     let dates = db.context.dates;
     let written = |version, expires| written(version, existed, dates.show(expires));
 

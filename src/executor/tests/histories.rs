@@ -163,6 +163,7 @@ impl Model {
         let expires = |lifetime: &Lifetime| match *lifetime {
             Lifetime::Forever => None,
             Lifetime::Ms(ttl_ms) => Some(self.after(ttl_ms)),
+            Lifetime::Keep => unreachable!("no strategy makes it"),
         };
         let sum = |by: &i64| {
             let held = held.as_ref().map_or(Some(0), |(value, _, _)| value.as_integer());

@@ -31,6 +31,7 @@ use sagedb_protocol::command::{Action, ClientWrite, Commit, Outcome};
 use sagedb_protocol::moves::KeyedWriteId;
 use sagedb_protocol::output::{Applied, Output, SpanProgress};
 use sagedb_protocol::redis::Unit;
+use sagedb_protocol::remembered;
 use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Error, Space};
@@ -78,6 +79,11 @@ impl Ids {
             Some(WriteId::Session(id)) => Self::new(Some(*id), None),
             Some(WriteId::Key(key)) => keyed(key, None),
             Some(WriteId::Part { key, batch }) => keyed(key, Some(*batch)),
+            Some(WriteId::Unit { key, hash }) => {
+                let tokens = first_key(write).iter().map(|key| partitioner.token(key)).collect();
+                let id = KeyedWriteId { key: key.clone(), write: Some(*hash), tokens, batch: None };
+                Self::new(None, Some(id))
+            }
         }
     }
 }
@@ -121,23 +127,9 @@ impl Executor {
             self.batches.tip.merge();
         }
 
-        let tip = self.state();
         let ts = inputs.wall_ms;
-        if let Some(moving) = write.restore_move() {
-            if let Err(error) = check_restore_move(tip, write, moving) {
-                return Executed::Refused(error);
-            }
-        } else if let Err(wrong) = check_owned(tip, write) {
-            // A write of a key that is moving here has to wait, and should not fill the log
-            // meanwhile.
-            if write_id.is_some() && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
-                return Executed::Refused(Error::unavailable("the key is moving to this shard"));
-            }
-
-            // A session remembers this refusal. Otherwise a duplicate could take effect after the
-            // key has moved here, although the coordinator has sent the write to another group
-            // under another id. Idempotency keys move together with the keys.
-            return self.remember(Ids { keyed: None, ..ids }, ts, Err(wrong.into()));
+        if let Some(refused) = self.refuse_foreign_keys(write, &ids, ts) {
+            return refused;
         }
 
         // A restore has a memory limit of its own, which the replica has checked.
@@ -172,6 +164,15 @@ impl Executor {
             && needs_quorum(write, &writes)
         {
             return Executed::Refused(refusal.clone());
+        }
+
+        if ids.keyed.is_some()
+            && let Some(abort) = keyed_abort(write, &result)
+        {
+            // The coordinator goes on with a cross-shard transaction, under the same key.
+            let goes_on = matches!(abort, Abort::Foreign(_) | Abort::ForeignSpan(_));
+            let ids = if goes_on { Ids::default() } else { ids };
+            return self.remember(ids, ts, Ok(Output::Aborted(Box::new(abort))));
         }
 
         // A write without effects may need no log entry.
@@ -225,6 +226,31 @@ impl Executor {
             return self.continue_pipeline(write, session, executed, inputs);
         }
         executed
+    }
+
+    /// Refuses a write whose keys this group doesn't own.
+    fn refuse_foreign_keys(
+        &mut self,
+        write: &ClientWrite,
+        ids: &Ids,
+        ts: TimestampMs,
+    ) -> Option<Executed> {
+        let tip = self.state();
+        if let Some(moving) = write.restore_move() {
+            return check_restore_move(tip, write, moving).err().map(Executed::Refused);
+        }
+        let wrong = check_owned(tip, write).err()?;
+
+        // A write of a key that is moving here has to wait, and should not fill the log meanwhile.
+        let has_id = ids.session.is_some() || ids.keyed.is_some();
+        if has_id && first_key(write).is_some_and(|key| tip.is_copying(&key)) {
+            return Some(Executed::Refused(Error::unavailable("the key is moving to this shard")));
+        }
+
+        // A session remembers this refusal. Otherwise a duplicate could take effect after the key
+        // has moved here, although the coordinator has sent the write to another group under
+        // another id. Idempotency keys move together with the keys.
+        Some(self.remember(Ids::new(ids.session, None), ts, Err(wrong.into())))
     }
 
     /// Whether the group has no capacity to remember the result of this write, unless it is small.
@@ -526,9 +552,10 @@ impl Executor {
 
         // The group remembers results only up to a size. This replica keeps a longer result in its
         // own memory, for the coordinator to fetch.
-        let dedup = &self.state().dedup;
+        let State { dedup, level, .. } = self.state();
         commit.session = ids.session.map(|write| (write, Dedup::bound(&applied)));
-        commit.keyed = ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied))));
+        commit.keyed =
+            ids.keyed.map(|named| Box::new((named, dedup.bound_keyed(&applied, *level))));
         if let Some((write, remembered)) = &commit.session
             && matches!(remembered.result, Ok(Output::RepliesLost(_)) | Err(Decline::AnswerNotKept))
         {
@@ -554,6 +581,18 @@ fn needs_quorum(write: &ClientWrite, writes: &WriteSet) -> bool {
         // A server sends these. Without its confirmation, an element would be delivered twice.
         ClientWrite::Redis(pipeline) if pipeline.units.iter().all(settles_pop) => false,
         _ => !writes.effects().is_empty(),
+    }
+}
+
+/// Why a Redis unit with an idempotency key must have no effect, if that is so.
+fn keyed_abort(write: &ClientWrite, result: &Result<Output, Decline>) -> Option<Abort> {
+    match (write, result) {
+        (_, Ok(Output::Aborted(abort))) => Some((**abort).clone()),
+        (ClientWrite::Redis(pipeline), Ok(Output::Replies(replies))) => {
+            let mut units = pipeline.units.iter().zip(replies.iter());
+            units.find_map(|(unit, reply)| remembered::check_reply(unit, reply).err())
+        }
+        _ => None,
     }
 }
 

@@ -80,7 +80,6 @@ impl Replica {
         let first_term = wal.last().is_none().then(OnceLock::new);
 
         // Create the parts that openraft's log, state machine and network share with the replica.
-        let timing = options.timing;
         let time = Arc::new(GroupTime::new(Arc::clone(&clock), time));
         let archive = Arc::new(ArchiveProgress::new(time.now().group_ms()));
         let leader_staleness = Arc::new(LeaderStaleness::new(Arc::clone(&clock)));
@@ -93,7 +92,7 @@ impl Replica {
         let mut machine = state_machine(state, &snapshots, &options);
         let memory_budget = Arc::clone(&machine.memory_budget);
 
-        let (leadership, events) = LeadershipHandle::new(timing);
+        let (leadership, events) = LeadershipHandle::new(options.timing);
         let state = machine.state().clone();
         let peers = Arc::new(Peers::new(node, &dialer, &meta, &addresses));
         let rollbacks = Arc::new(RollbackGuard::new(state.clone()));
@@ -112,7 +111,7 @@ impl Replica {
             appended: log.last_appended(),
             awaited: machine.changes().awaited().subscribe(),
             sends: snapshot_sends.clone(),
-            stall: timing.stall(),
+            stall: options.timing.stall(),
         };
 
         // Apply the committed log, and check the URL before Raft starts: a copy of another
@@ -133,7 +132,7 @@ impl Replica {
             meta,
             changes: server_changes::watch(&raft),
             raft,
-            timing,
+            timing: options.timing,
             dialer,
             addresses,
             peers,
@@ -176,7 +175,7 @@ impl Replica {
             backups: Semaphore::new(BACKUPS_IN_FLIGHT_MAX),
             memory_budget,
             opening_txns: RwLock::default(),
-            snapshot_receiver: SnapshotReceiver::new(snapshots, rollbacks, timing.stall()),
+            snapshot_receiver: SnapshotReceiver::new(snapshots, rollbacks, options.timing.stall()),
             snapshot_sends,
             search_service: OnceLock::new(),
             counters: Arc::default(),

@@ -238,6 +238,7 @@ async fn settle(kv: Arc<Coordinator>, mut units: Vec<Unit>) -> Vec<UnitResult> {
         client: &Arc::new(client),
         published: &Mutex::default(),
         receipt: None,
+        idempotency_key: None,
         group: None,
         is_routed: false,
         order: None,

@@ -31,6 +31,7 @@ use keyspace::effect::Predecessors;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::reply::{Protocol, Reply};
 use parking_lot::Mutex;
+use sagedb_protocol::cross_shard::TxnKey;
 use sagedb_protocol::peer::clients::ClientsRequest;
 use sagedb_protocol::redis::RedisClient;
 use sagedb_protocol::redis::{Argv, UnitResult};
@@ -81,6 +82,8 @@ pub(super) struct Client {
     units_by_runs: AtomicUsize,
     /// The memory of the response, if the commands are those of an HTTP request.
     pub(super) response: Option<Arc<ResponseMemory>>,
+    /// The idempotency key of such a request.
+    pub(super) idempotency_key: Option<TxnKey>,
     /// Whether [`Deliveries`] has pops of this client whose replies are not sent yet.
     has_unsent_pops: AtomicBool,
     /// Whether [`Deliveries`] may have pops of this client whose replies are sent.
@@ -131,6 +134,7 @@ impl Client {
             published: Mutex::default(),
             units_by_runs: AtomicUsize::new(0),
             response: None,
+            idempotency_key: None,
             has_unsent_pops: false.into(),
             has_sent_pops: false,
             has_begun_pause: false,

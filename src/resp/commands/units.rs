@@ -39,6 +39,7 @@ impl Client {
             client: &self.sender,
             published: &self.published,
             receipt: tracked.as_ref().map(|write| &write.receipt),
+            idempotency_key: self.idempotency_key.as_ref(),
             is_routed,
             order: is_ordered.then_some(&self.units_by_runs),
             group: self.shard.as_ref().map(|shard| shard.group),

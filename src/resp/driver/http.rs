@@ -34,7 +34,7 @@ use crate::resp::advertising::ClientEndpoint;
 use crate::resp::commands::Client;
 use crate::resp::connection::parser::held_bytes;
 use crate::resp::connection::{BATCH_COMMANDS_MAX, CommandBatch};
-use crate::resp::driver::Driver;
+use crate::resp::driver::{Driver, idempotency};
 use crate::resp::session::{Answer, Disconnect, Session};
 use crate::resp::unsupported::check_over_http;
 
@@ -56,7 +56,9 @@ async fn execute(
     request: CommandRequest,
     results: ResultSink<'_>,
 ) -> Result<Option<Arc<dyn Delivery>>, CommandError> {
-    let CommandRequest { commands, is_transaction, database, login, socket, response } = request;
+    let idempotency_key = idempotency::key_of(&request)?;
+    let CommandRequest { commands, is_transaction, database, login, socket, response, .. } =
+        request;
 
     let mut memory = None;
     let user = login.as_ref().and_then(|login| login.user()).map(Arc::as_ref);
@@ -81,6 +83,7 @@ async fn execute(
         ShortConnection { driver: Driver::new(client, join(input, sink()), stopped), closed: None };
     connection.driver.session = Session::logged_in(login);
     connection.driver.client.response = Some(response);
+    connection.driver.client.idempotency_key = idempotency_key;
 
     if database != 0 {
         connection.call(&["select", &database.to_string()]).await?;
@@ -140,6 +143,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ShortConnection<S> {
                 let text = format!("EXECABORT Transaction discarded because of: {reason}");
                 return Err(CommandError::Refused(text));
             }
+        }
+
+        // Another attempt may find a missing script, so its commands would get other replies.
+        if self.driver.client.idempotency_key.is_some()
+            && let Some(text) = self.driver.session.queued_error()
+        {
+            return Err(CommandError::Refused(text.to_owned()));
         }
 
         let Reply::Array(replies) = self.call(&["exec"]).await? else {

@@ -5,6 +5,7 @@
 //! request in the same way.
 
 mod http;
+mod idempotency;
 mod link;
 mod muted;
 

@@ -200,6 +200,14 @@ impl Session {
         }
     }
 
+    /// The first error that `EXEC` would return for a script that it leaves out.
+    pub(in crate::resp) fn queued_error(&self) -> Option<&str> {
+        self.queue.as_ref()?.commands.iter().find_map(|(_, from)| match from {
+            ReplyFrom::Error(text) => Some(text.as_str()),
+            ReplyFrom::Leader | ReplyFrom::Local(_) => None,
+        })
+    }
+
     /// Checks that a command which the session keeps fits into memory.
     pub(super) fn check_memory(&self, command: &Command, args: &[Bytes]) -> Verdict {
         let (held, more) = match &self.queue {

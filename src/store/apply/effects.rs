@@ -18,6 +18,9 @@ use sagedb_types::key::Key;
 use crate::store::apply::flush;
 use crate::store::state::State;
 
+/// The largest document whose value watchers get, in bytes.
+const WATCHED_DOCUMENT_BYTES_MAX: usize = 4 * 1024;
+
 /// Applies one effect of a request at time `ts`.
 pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
     let ts = if planted::bug(Bug::OwnClock) { SystemClock.now_ms() } else { ts };
@@ -48,7 +51,7 @@ pub(super) fn apply(state: &mut State, effect: &Effect, ts: TimestampMs) {
         EffectOp::Mutate(_) => {
             let mutate = |item: &mut Item| {
                 effect.mutate(item, ts);
-                (Change::Collection { expires: item.expires.at() }, ts)
+                (change_to(item), ts)
             };
             // If the key has no item yet, the mutation creates the collection.
             state.map.edit(key, mutate).unwrap_or_else(|| replace(state, effect, None, ts))
@@ -135,18 +138,29 @@ fn replace(
         item.value.data = planted::flip(&item.value.data.bytes()).into();
     }
 
-    let expires = item.expires.at();
     let ts = item.ts;
-    let change = match item.value.as_collection() {
-        // Watchers would have to keep the whole collection after each change.
-        Some(_) => Change::Collection { expires },
-        None => Change::Put { value: item.value.clone(), expires },
-    };
+    let change = change_to(&item);
 
     // If the effect keeps the key's version, watchers get only a notice instead of a new value.
     match state.map.insert(&effect.key, item) {
         Some(old) if old.version == effect.version => (Change::Notice, ts),
         Some(_) | None => (change, ts),
+    }
+}
+
+/// What watchers see if a key gets this item. They would have to keep a whole collection after each
+/// change, so they get only small documents.
+fn change_to(Item { value, expires, .. }: &Item) -> Change {
+    let is_sent = match value.as_document() {
+        Some(document) => document.text_bytes() <= WATCHED_DOCUMENT_BYTES_MAX,
+        None => value.as_collection().is_none(),
+    };
+
+    let expires = expires.at();
+    if is_sent {
+        Change::Put { value: value.clone(), expires }
+    } else {
+        Change::Collection { expires }
     }
 }
 

@@ -13,10 +13,12 @@ use imbl::OrdSet;
 use keyspace::invariants::subtract;
 use sagedb_base::invariant;
 use sagedb_base::limits::{
-    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEYS_ASSURED, IDEMPOTENCY_KEYS_SPARED, TXN_KEYS_MAX,
+    IDEMPOTENCY_KEPT, IDEMPOTENCY_KEYS_ASSURED, IDEMPOTENCY_KEYS_SPARED, TXN_ANSWERS_BYTES_MAX,
+    TXN_KEYS_MAX,
 };
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
+use sagedb_protocol::versions::KEYED_UNITS;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::error::Decline;
@@ -78,9 +80,11 @@ impl IdempotencyKeys {
     }
 
     /// Whether the table can take a new key at `now` and stay within `memory_max` bytes. The first
-    /// [`IDEMPOTENCY_KEYS_ASSURED`] keys always fit, and so does one that replaces an expired key.
+    /// [`IDEMPOTENCY_KEYS_ASSURED`] keys fit unless their results are long. So does one that
+    /// replaces an expired key.
     pub(super) fn has_capacity(&self, level: u8, now: TimestampMs, memory_max: u64) -> bool {
-        self.kept.len() < IDEMPOTENCY_KEYS_ASSURED
+        let has_short_results = level < KEYED_UNITS || self.result_bytes <= TXN_ANSWERS_BYTES_MAX;
+        (self.kept.len() < IDEMPOTENCY_KEYS_ASSURED && has_short_results)
             || (level >= KEEPS_ALL_LEVEL && self.memory < memory_max)
             || self.oldest_expiry(level).is_some_and(|at| at < now)
     }

@@ -23,6 +23,8 @@ use sagedb_base::planted::{self, Bug};
 use sagedb_protocol::command::{ClientWrite, Outcome};
 use sagedb_protocol::moves::{KeyedWrite, KeyedWriteId};
 use sagedb_protocol::output::{Applied, Output};
+use sagedb_protocol::remembered;
+use sagedb_protocol::versions::KEYED_UNITS;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::store::dedup::keys::hash_of_write;
@@ -123,13 +125,19 @@ impl Dedup {
         bound(applied, knobs::SESSION_ANSWER_BYTES_MAX.get() as u64)
     }
 
-    /// As [`Dedup::bound`], for a write with an idempotency key.
-    pub(crate) fn bound_keyed(&self, applied: &Applied) -> Applied {
+    /// The result of a write with an idempotency key as a group with this level will remember it.
+    pub(crate) fn bound_keyed(&self, applied: &Applied, level: u8) -> Applied {
         // The budget grows with a table that the leader's memory allows to grow.
         let per_key = TXN_ANSWERS_BYTES_MAX / IDEMPOTENCY_KEYS_ASSURED as u64;
         let budget = TXN_ANSWERS_BYTES_MAX.max(self.keys.count() * per_key);
         let free = budget.saturating_sub(self.keys.result_bytes());
-        bound(applied, KEY_ANSWER_BYTES_MAX.min(free))
+        let bytes_max = KEY_ANSWER_BYTES_MAX.min(free);
+        match &applied.result {
+            Ok(output) if level >= KEYED_UNITS && output.bytes() > bytes_max => {
+                Applied { result: Ok(remembered::shorten(output, bytes_max)), ..*applied }
+            }
+            Ok(_) | Err(_) => bound(applied, bytes_max),
+        }
     }
 
     /// Remembers the result of a write with an idempotency key, and forgets some that are too old.

@@ -1,5 +1,6 @@
 //! Redis commands over HTTP. The differential test compares their replies with those of Redis.
 
+mod once;
 mod redelivery;
 mod rights;
 
@@ -137,8 +138,6 @@ async fn a_request_that_is_refused_as_a_whole_executes_nothing() {
         ("/pipeline", ("accept", "*/*"), r#"[["SET","k","v"],["GET","#, 400),
         ("/", ("accept", "*/*"), write, 400),
         ("/pipeline", ("idempotency-key", "once"), write, 400),
-        ("/multi-exec", ("idempotency-key", "once"), write, 400),
-        ("/", ("idempotency-key", "once"), r#"["SET","k","v"]"#, 400),
         ("/pipeline", ("upstash-encoding", "hex"), write, 400),
         ("/pipeline", ("upstash-response-format", "resp2"), write, 400),
         ("/pipeline?db=16", ("accept", "*/*"), write, 400),

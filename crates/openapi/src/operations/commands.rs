@@ -13,9 +13,9 @@ pub const COMMAND: ApiOperation = ApiOperation {
     summary: "Execute a Redis command",
     description: "This is the protocol of Upstash's clients. The request is like a Redis \
                   connection that ends after it, so commands that block, subscribe or change the \
-                  connection are refused. `Idempotency-Key` is refused, too.",
+                  connection are refused. With an `Idempotency-Key`, the command must name a key.",
     query: &["db"],
-    headers: &["Upstash-Encoding"],
+    headers: &["Upstash-Encoding", "Idempotency-Key"],
     body: Content::Json("Command"),
     responses: &[(200, "the reply", Content::Json("CommandResult"), &[])],
     more_errors: &[Code::CommandFailed, Code::ReplyDropped],
@@ -27,6 +27,7 @@ pub const PIPELINE: ApiOperation = ApiOperation {
     id: "pipeline",
     summary: "Execute several Redis commands",
     description: "The commands succeed or fail one by one, as in a Redis pipeline.",
+    headers: &["Upstash-Encoding"],
     body: Content::Json("Commands"),
     responses: &[(200, "the result of each command", Content::Json("CommandResults"), &[])],
     more_errors: &[Code::CommandFailed],
@@ -39,5 +40,6 @@ pub const MULTI_EXEC: ApiOperation = ApiOperation {
     summary: "Execute Redis commands atomically",
     description: "As between `MULTI` and `EXEC`. If a command is refused, none executes. A command \
                   that fails while it executes doesn't undo the others.",
+    headers: COMMAND.headers,
     ..PIPELINE
 };

@@ -65,7 +65,7 @@ pub const PUT_VALUE: ApiOperation = ApiOperation {
     description: "The content type says what the value is: `application/json` is checked and kept \
                   byte for byte, `application/octet-stream` is bytes, anything else is UTF-8 text. \
                   JSON that common parsers refuse must be stored as text or bytes.",
-    query: &["key", "ttl", "timeout"],
+    query: &["key", "ttl", "type", "timeout"],
     headers: WRITE_HEADERS,
     body: Content::Value,
     responses: &[(200, "a majority has the value on disk", Content::Json("WriteBody"), &["ETag"])],
@@ -217,7 +217,7 @@ pub const WATCH: ApiOperation = ApiOperation {
     id: "watch",
     summary: "Stream changes of keys as server-sent events",
     description: "Watches each `key`, and all keys with a `prefix`, which may be empty. `event` is \
-                  `put`, `delete` or `expire`; `data` is the key as in `/keys`; `id` is the \
+                  `put`, `delete` or `expire`; `data` is a `WatchedItem`; `id` is the \
                   position to resume from, at any process. An event named `position` reports \
                   progress while nothing changes. A stream that ends gives the reason in a \
                   comment. `timeout` applies only to the start of the stream.",

@@ -51,6 +51,9 @@ pub const ORDERED_PIPELINES: u8 = 7;
 pub const RESERVATIONS: u8 = 7;
 /// From this level on, members confirm reads by their votes, without a `ReadIndex` round.
 pub const CONFIRMATIONS: u8 = 7;
+/// From this level on, Redis commands can have idempotency keys, and a retry of any write learns
+/// its outcome.
+pub const KEYED_UNITS: u8 = 7;
 
 /// The versions that this program supports.
 pub fn versions() -> Versions {

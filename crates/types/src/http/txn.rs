@@ -122,13 +122,14 @@ pub struct OpBody {
     /// For `put`: the type of the value, if it is a string that is not text.
     #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
     pub kind: Option<TypeName>,
-    /// For `put` and `touch`: the time to live. `touch` also accepts `none`, for a value that does
-    /// not expire. For `incr`: that of a new counter.
+    /// For `put` and `touch`: the time to live. `put` also accepts `keep`, for the expiry that the
+    /// key has, and `touch` accepts `none`, for no expiry. For `incr`: that of a new counter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
     /// For `incr`: the number to add; 1 by default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<i64>,
+    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = i64)]
+    pub by: Option<Option<i64>>,
 }
 
 /// A condition on one key: exactly one of `version`, `exists`, `value`, `min` and `max`.
@@ -192,10 +193,10 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
 }
 
 /// Decodes a value that is present, so that `null` is a value, too.
-pub(crate) fn given<'de, D: Deserializer<'de>>(
+pub(crate) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
-) -> Result<Option<Box<RawValue>>, D::Error> {
-    Box::<RawValue>::deserialize(deserializer).map(Some)
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 impl BatchBody {
@@ -264,14 +265,16 @@ impl OpBody {
         only("value", value.is_some(), op == OpName::Put)?;
         only("type", kind.is_some(), op == OpName::Put)?;
         only("ttl", ttl.is_some(), !matches!(op, OpName::Get | OpName::Delete))?;
-        only("by", by.is_some(), op == OpName::Incr)?;
+        only("by", by.flatten().is_some(), op == OpName::Incr)?;
 
         let write = match op {
             OpName::Get => return Ok(Op::Get { key }),
             OpName::Delete => Write::Delete,
             OpName::Incr => {
                 let ttl_ms = ttl.as_deref().map(ttl_ms).transpose()?;
-                Write::Add { by: by.unwrap_or(1), ttl_ms }
+                // JavaScript writes `NaN` as `null`.
+                let by = by.unwrap_or(Some(1));
+                Write::Add { by: by.ok_or_else(|| invalid("by", "null is no integer"))?, ttl_ms }
             }
             OpName::Touch => {
                 let ttl = ttl.ok_or_else(|| invalid("ttl", "required: a duration, or none"))?;
@@ -281,8 +284,7 @@ impl OpBody {
             OpName::Put => {
                 let value = value.ok_or_else(|| invalid("value", "required"))?;
                 let value = value_of(&value, kind, max_value_bytes)?;
-                let ttl_ms = ttl.as_deref().map(ttl_ms).transpose()?;
-                Write::Put { value, lifetime: ttl_ms.into() }
+                Write::Put { value, lifetime: lifetime_of_put(ttl.as_deref())? }
             }
         };
         Ok(Op::write(key, write))
@@ -308,13 +310,16 @@ impl OpBody {
         Some(match write {
             Write::Put { value, lifetime } => {
                 let (value, kind) = in_json(value);
-                let ttl =
-                    if let Lifetime::Ms(ttl_ms) = *lifetime { Some(text(ttl_ms)) } else { None };
+                let ttl = match *lifetime {
+                    Lifetime::Forever => None,
+                    Lifetime::Ms(ttl_ms) => Some(text(ttl_ms)),
+                    Lifetime::Keep => Some("keep".to_owned()),
+                };
                 Self { value: Some(value), kind, ttl, ..bare(OpName::Put, key) }
             }
             Write::Delete => bare(OpName::Delete, key),
             Write::Add { by, ttl_ms } => {
-                Self { by: Some(*by), ttl: ttl_ms.map(text), ..bare(OpName::Incr, key) }
+                Self { by: Some(Some(*by)), ttl: ttl_ms.map(text), ..bare(OpName::Incr, key) }
             }
             Write::Touch { lifetime: Lifetime::Ms(ttl_ms) } => {
                 Self { ttl: Some(text(*ttl_ms)), ..bare(OpName::Touch, key) }
@@ -322,7 +327,10 @@ impl OpBody {
             Write::Touch { lifetime: Lifetime::Forever } => {
                 Self { ttl: Some("none".to_owned()), ..bare(OpName::Touch, key) }
             }
-            Write::AddScore { .. } | Write::Restore { .. } | Write::RestorePage { .. } => {
+            Write::Touch { lifetime: Lifetime::Keep }
+            | Write::AddScore { .. }
+            | Write::Restore { .. }
+            | Write::RestorePage { .. } => {
                 return None;
             }
         })
@@ -473,6 +481,15 @@ pub fn render_value(value: &Value, json: &mut Vec<u8>) -> Option<TypeName> {
                 Kind::Json => TypeName::Document,
             })
         }
+    }
+}
+
+/// Parses the `ttl` of a put.
+pub fn lifetime_of_put(ttl: Option<&str>) -> Result<Lifetime, Error> {
+    match ttl {
+        None => Ok(Lifetime::Forever),
+        Some("keep") => Ok(Lifetime::Keep),
+        Some(ttl) => ttl_ms(ttl).map(Lifetime::Ms),
     }
 }
 

@@ -117,6 +117,8 @@ pub enum Lifetime {
     Forever,
     /// This many milliseconds after the write.
     Ms(u64),
+    /// When the key's old value would have expired; never if it has none. Since version 7.
+    Keep,
 }
 
 impl From<Option<u64>> for Lifetime {

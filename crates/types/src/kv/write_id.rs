@@ -105,6 +105,13 @@ pub enum WriteId {
         /// The hash of the whole batch.
         batch: u64,
     },
+    /// The id that a client gives a Redis command or transaction. Since version 7.
+    Unit {
+        /// The id.
+        key: IdempotencyKey,
+        /// The hash of what the client has sent.
+        hash: u64,
+    },
 }
 
 impl WriteId {
@@ -113,7 +120,7 @@ impl WriteId {
     pub fn for_parts_of(self, ops: &[Op]) -> Self {
         match self {
             Self::Key(key) => Self::Part { key, batch: xxh3_64(&codec::encode(ops)) },
-            write_id @ (Self::Session(_) | Self::Part { .. }) => write_id,
+            write_id @ (Self::Session(_) | Self::Part { .. } | Self::Unit { .. }) => write_id,
         }
     }
 }

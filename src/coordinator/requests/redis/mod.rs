@@ -17,13 +17,15 @@
 //!
 //! At a main port, a connection's units take effect in their order ([`ordering`]).
 //!
-//! A blocking command that has found nothing waits at its leader ([`parking`]).
+//! A blocking command that has found nothing waits at its leader ([`parking`]). A unit with an
+//! idempotency key shares no request ([`once`]).
 
 mod gather;
 mod listing;
 mod memory;
 mod merging;
 mod multiplexing;
+mod once;
 mod ordering;
 mod parking;
 mod program;
@@ -50,7 +52,7 @@ use sagedb_base::limits::{
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::boxed_in_place;
 use sagedb_base::small::SmallMap;
-use sagedb_protocol::output::PipelineReply;
+use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_types::deadline::Deadline;
@@ -150,6 +152,12 @@ impl Router {
             (0, _) => return vec![Some(Err(Abort::WriteLimit.into()))],
             (count, _) => &units[..count],
         };
+
+        if let (Some(id), [unit]) = (origin.idempotency_key, units)
+            && unit.access() > Access::Read
+        {
+            return vec![Some(Box::pin(self.once(&ring, origin, id, unit)).await)];
+        }
 
         // A wrong route only costs time, because a group refuses the keys of others.
         let only_group = match &ring.groups[..] {
@@ -564,6 +572,15 @@ fn mark_pop(client: &RedisClient, unit: &mut Unit) {
         && !client.is_importing
     {
         *unit = Unit::Pop(call.clone());
+    }
+}
+
+/// The results of a transaction's units, or those that a group has remembered.
+fn results_of(output: Output) -> Vec<UnitResult> {
+    match output {
+        Output::Replies(replies) => Arc::unwrap_or_clone(replies).into_iter().map(Ok).collect(),
+        Output::Aborted(abort) => vec![Err((*abort).into())],
+        _ => vec![Err(reply_lost())],
     }
 }
 

@@ -27,15 +27,17 @@ use std::time::{Duration, Instant};
 use keyspace::command::Access;
 use keyspace::effect::LogPosition;
 use keyspace::redis::error::Abort;
+use keyspace::redis::reply::Reply;
 use parking_lot::Mutex;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_base::presence::{
     self, ClientLeft, DRAIN_INTERVAL, DeferredCheck, GAP_MIN, Presence, Verdict,
 };
 use sagedb_base::runtime;
-use sagedb_protocol::kv::Written;
+use sagedb_protocol::cross_shard::TxnKey;
 use sagedb_protocol::output::Output;
 use sagedb_protocol::redis::{RedisClient, Unit, UnitResult};
+use sagedb_protocol::remembered;
 use sagedb_protocol::versions::ORDERED_PIPELINES;
 use sagedb_rpc::within;
 use sagedb_types::deadline::Deadline;
@@ -52,7 +54,7 @@ use crate::coordinator::requests::redis::memory::TxnMemoryPool;
 use crate::coordinator::requests::redis::merging::queue::{MergeQueue, Merged, TxnWaiter};
 use crate::coordinator::requests::redis::program::Program;
 use crate::coordinator::requests::redis::pushes::UnitIndex;
-use crate::coordinator::requests::redis::{failure, gather, split};
+use crate::coordinator::requests::redis::{failure, gather, results_of, split};
 use crate::coordinator::requests::transaction::{TxnAttempt, TxnRetries, TxnStop};
 
 /// A transaction takes no further units once it has this many.
@@ -69,13 +71,16 @@ const DISJOINT_TIME_MAX: Duration = Duration::from_millis(250);
 const TRIAL_KEYS_MAX: usize = 64;
 
 /// Why units need a transaction.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
     /// Each of them uses keys of several groups.
     Atomicity,
     /// It is the fastest way to [keep their order](super::ordering). If it fails without an effect,
     /// they get no replies, and their connection sends them in another way.
     Order,
+    /// As for atomicity, but there is one unit, with this [idempotency key](super::once). It shares
+    /// no transaction, because a decision has only one such key.
+    Once(TxnKey),
 }
 
 /// The replies to the first units of a connection, and the entry that has decided them.
@@ -120,7 +125,11 @@ impl Merger {
             .collect::<BTreeSet<_>>();
         let count = units.len();
         let only_reads = units.iter().all(|unit| unit.access() == Access::Read);
-        let deciding = self.deciding_for_sharing(&units);
+        let deciding = match purpose {
+            Purpose::Atomicity | Purpose::Order => self.deciding_for_sharing(&units),
+            Purpose::Once(_) => None,
+        };
+        let units_max = if purpose == Purpose::Order { PIPELINE_UNITS_MAX } else { UNITS_MAX };
 
         {
             let mut queue = self.queue.lock();
@@ -136,7 +145,7 @@ impl Merger {
                 is_contended: is_blocked,
                 deadline,
                 queued_at: host::now(),
-                units_max: if purpose == Purpose::Order { PIPELINE_UNITS_MAX } else { UNITS_MAX },
+                units_max,
                 is_stepwise: false,
                 sender,
             });
@@ -256,6 +265,7 @@ impl Merger {
             Err(TxnStop::Failed(unknown @ Error::OutcomeUnknown { .. })) => {
                 (units().map(|unit| failure(unit, unknown.clone())).collect(), None)
             }
+            Err(TxnStop::Recalled(written)) => (results_of(written.output), None),
             Err(_) if merged.has_disjoint => {
                 for waiter in &mut waiters {
                     waiter.deciding = None;
@@ -299,6 +309,8 @@ impl Merger {
         let client = Arc::clone(&first.client);
         let deadline = first.deadline;
         let is_delayed = host::now() >= first.queued_at + GAP_MIN;
+        let key = first.idempotency_key().cloned();
+        let is_keyed = key.is_some();
         let is_for_order = merged.waiters.iter().all(TxnWaiter::only_needs_order);
         let has_plain_units = merged.waiters.iter().any(TxnWaiter::only_needs_order);
         let is_optional = is_for_order || merged.has_disjoint;
@@ -306,8 +318,8 @@ impl Merger {
         let mut needs_threads = false;
         let mut memory = self.memory.small(!is_optional);
         let keys = merged.waiters.iter().flat_map(|waiter| waiter.keys.iter().cloned()).collect();
-        let mut attempts = TxnRetries::new(&self.dispatcher, keys, None, deadline);
-        attempts.hot_key = merged.common_key().cloned();
+        let mut attempts = TxnRetries::new(&self.dispatcher, keys, key, deadline);
+        attempts.hot_key = merged.deciding_key();
 
         for attempt in 0.. {
             let Some(is_stepwise) = merged.waiters.first().map(|first| first.is_stepwise) else {
@@ -320,7 +332,6 @@ impl Merger {
             memory.reserve(deadline).await?;
             let time_max = merged.has_disjoint.then_some(DISJOINT_TIME_MAX);
             let mut transaction = limit(time_max, attempts.begin()).await?;
-            let group = transaction.id.decides.0;
 
             transaction.follows_waiting_writes = has_plain_units;
             transaction.vote_timeout = time_max;
@@ -332,7 +343,8 @@ impl Merger {
             // group, and all others would have to wait for that group, too.
             let have_leaders = transaction.ring.groups.iter().all(|group| group.leader().is_some());
             let is_open = is_first && have_leaders;
-            let locks_first = merged.waiters.len() > 1 && (is_delayed || !is_first);
+            // With the locks, a retry gets the remembered reply, before any command can fail.
+            let locks_first = is_keyed || (merged.waiters.len() > 1 && (is_delayed || !is_first));
 
             // Execute the waiters' units, then those of waiters that have joined meanwhile.
             let mut program =
@@ -353,6 +365,9 @@ impl Merger {
                     let units: Vec<_> =
                         merged.waiters[done..].iter().flat_map(|queued| &queued.units).collect();
                     replies.append(&mut program.execute_units(&units).await?);
+                    if is_keyed {
+                        remembered::check_reply(units[0], &replies[0]).map_err(TxnStop::Aborted)?;
+                    }
                     done = merged.waiters.len();
 
                     if is_open {
@@ -381,14 +396,12 @@ impl Merger {
 
             let stop = match executed {
                 Ok(_) if merged.waiters.is_empty() => transaction.abort(TxnStop::Lost),
-                Ok(replies) => match commit(transaction, &merged.waiters, &checks).await {
-                    Ok(decided) => {
-                        self.dispatcher.requests.cross_shard.inc_by(replies.len() as u64);
-                        let at = LogPosition { group, index: decided.at.index };
-                        return Ok((replies.into_iter().map(Ok).collect(), Some(at)));
+                Ok(replies) => {
+                    match self.commit(transaction, &merged.waiters, &checks, replies).await {
+                        Ok(committed) => return Ok(committed),
+                        Err(stop) => stop,
                     }
-                    Err(stop) => stop,
-                },
+                }
                 Err(TxnStop::Aborted(abort)) if abort.reveals_values() => {
                     transaction.abort_if_current(abort).await
                 }
@@ -404,6 +417,37 @@ impl Merger {
             drop_departed(&mut merged.waiters, 0);
         }
         Ok((Vec::new(), None))
+    }
+
+    /// Commits a transaction, unless the client of a waiter has left during an outage. `checks` has
+    /// the results of [`check_clients`], for all waiters or for none. `None` asks for a new check.
+    async fn commit(
+        &self,
+        transaction: TxnAttempt,
+        waiters: &[TxnWaiter],
+        checks: &[Option<Instant>],
+        replies: Vec<Reply>,
+    ) -> Result<TxnReplies, TxnStop> {
+        let clients = clients(waiters);
+        let now = host::now();
+
+        // The oldest check counts, and `None` sorts first.
+        let checked_at = checks.iter().min().copied().flatten();
+        let mut lease = checked_at.map(|at| transaction.lease(at));
+        if !checks.is_empty() && !lease.is_some_and(|lease| lease.covers(&clients, now)) {
+            // By now, the transaction has all its locks.
+            let verdict = DeferredCheck::new(clients.clone()).poll(now);
+            lease = (verdict == Ok(Verdict::Present)).then(|| transaction.lease(now));
+        }
+
+        let group = transaction.id.decides.0;
+        let committing = transaction.commit(None, |_| Output::Replies(Arc::new(replies)));
+        let decided =
+            presence::on_behalf_of(clients, presence::with_lease(lease, committing)).await?;
+
+        let results = results_of(decided.output);
+        self.dispatcher.requests.cross_shard.inc_by(results.len() as u64);
+        Ok((results, Some(LogPosition { group, index: decided.at.index })))
     }
 
     /// Finds the cause if an attempt has exceeded its time limit.
@@ -520,29 +564,6 @@ async fn check_clients(
             }
         }
     }
-}
-
-/// Commits a transaction, unless the client of a waiter has left during an outage. `checks` has the
-/// results of [`check_clients`], for all waiters or for none. `None` asks for another check.
-async fn commit(
-    transaction: TxnAttempt,
-    waiters: &[TxnWaiter],
-    checks: &[Option<Instant>],
-) -> Result<Written, TxnStop> {
-    let clients = clients(waiters);
-    let now = host::now();
-
-    // The oldest check counts, and `None` sorts first.
-    let checked_at = checks.iter().min().copied().flatten();
-    let mut lease = checked_at.map(|at| transaction.lease(at));
-    if !checks.is_empty() && !lease.is_some_and(|lease| lease.covers(&clients, now)) {
-        // By now, the transaction has all its locks.
-        let verdict = DeferredCheck::new(clients.clone()).poll(now);
-        lease = (verdict == Ok(Verdict::Present)).then(|| transaction.lease(now));
-    }
-
-    let committing = presence::with_lease(lease, transaction.commit(None, |_| Output::Done));
-    presence::on_behalf_of(clients, committing).await
 }
 
 fn clients(waiters: &[TxnWaiter]) -> Vec<Arc<Presence>> {

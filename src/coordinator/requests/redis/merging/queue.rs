@@ -13,6 +13,7 @@ use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, WRITE_BYTES_MAX};
 use sagedb_base::presence::{ClientLeft, Presence};
 use sagedb_base::runtime::batch_window::{BatchWindow, Policy};
 use sagedb_base::runtime::cpu_pressure;
+use sagedb_protocol::cross_shard::TxnKey;
 use sagedb_protocol::redis::{RedisClient, Unit};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -56,7 +57,13 @@ impl TxnWaiter {
     /// Whether both have the same rights, and a similar size. On a thin link, a small write would
     /// share the time in transit of a large one, and its client would time out.
     fn may_merge_with(&self, other: &Self) -> bool {
-        self.client == other.client && (self.bytes >= LARGE_BYTES) == (other.bytes >= LARGE_BYTES)
+        self.idempotency_key().or(other.idempotency_key()).is_none()
+            && self.client == other.client
+            && (self.bytes >= LARGE_BYTES) == (other.bytes >= LARGE_BYTES)
+    }
+
+    pub(super) fn idempotency_key(&self) -> Option<&TxnKey> {
+        if let Purpose::Once(key) = &self.purpose { Some(key) } else { None }
     }
 
     pub(super) fn has_timed_out(&self) -> bool {
@@ -83,10 +90,17 @@ pub(super) struct Merged {
 }
 
 impl Merged {
-    /// A key of all waiters, if there are several.
-    pub(super) fn common_key(&self) -> Option<&Key> {
-        let (first, others) = self.waiters.split_first().filter(|(_, rest)| !rest.is_empty())?;
-        first.keys.iter().find(|key| others.iter().all(|other| other.keys.contains(*key)))
+    /// The key whose group should decide: the first one of a unit with an idempotency key, or else
+    /// a key of all waiters, if there are several.
+    pub(super) fn deciding_key(&self) -> Option<Key> {
+        match &self.waiters[..] {
+            [only] if only.idempotency_key().is_some() => only.units[0].keys().into_iter().next(),
+            [] | [_] => None,
+            [first, others @ ..] => {
+                let is_common = |key: &&Key| others.iter().all(|other| other.keys.contains(*key));
+                first.keys.iter().find(is_common).cloned()
+            }
+        }
     }
 
     /// Whether a further waiter has the same rights, and stays within the limits.
@@ -278,7 +292,7 @@ mod tests {
     #[test]
     fn a_hot_key_is_one_whose_group_every_waiter_needs() {
         let hot_key =
-            |words| ready(words, "", false)[0].common_key().map(|key| key.as_str().to_owned());
+            |words| ready(words, "", false)[0].deciding_key().map(|key| key.as_str().to_owned());
         assert_eq!(hot_key("aq13 bq23 cq13").as_deref(), Some("q"));
         assert_eq!(hot_key("aq13 bq13 cd12"), None);
         assert_eq!(hot_key("aq13"), None);
