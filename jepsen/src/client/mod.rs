@@ -7,6 +7,7 @@
 
 mod access;
 mod connection;
+mod once;
 mod redis;
 mod resending;
 mod response;
@@ -24,6 +25,7 @@ use serde_json::Value as Json;
 
 pub(crate) use crate::client::access::Access;
 pub(crate) use crate::client::connection::Connection;
+pub(crate) use crate::client::once::OnceClient;
 pub(crate) use crate::client::redis::RedisClient;
 pub(crate) use crate::client::resending::{Discovery, ResendingClient, Timing};
 pub(crate) use crate::client::response::{OpResult, Outcome, Reply};

@@ -109,6 +109,8 @@ pub(crate) enum Method {
     Watch,
     /// A script that declares no keys.
     Script,
+    /// `POST /multi-exec` with an idempotency key, sent again to other nodes.
+    Http,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Args, Serialize, Deserialize)]

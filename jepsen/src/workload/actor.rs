@@ -13,8 +13,8 @@ use rand::{RngExt, SeedableRng};
 use sagedb_client::types::kv::consistency::Consistency;
 
 use crate::client::{
-    Client, Compare, Op, Outcome, RedisClient, Reply, Request, ResendingClient, Server, Servers,
-    Txn,
+    Client, Compare, OnceClient, Op, Outcome, RedisClient, Reply, Request, ResendingClient, Server,
+    Servers, Txn,
 };
 use crate::model::setup::{Method, Setup};
 use crate::recorder::Recorder;
@@ -36,6 +36,8 @@ pub(crate) struct Actor {
     redis: Option<RedisClient>,
     /// The client for its writes, if it resends them.
     pub(super) resending: Option<ResendingClient>,
+    /// The client for [`Method::Http`].
+    pub(super) once: Arc<OnceClient>,
     /// How it makes transactions as a Redis client; empty without `--redis`.
     pub(super) methods: Vec<Method>,
     coordinator: Server,
@@ -64,6 +66,7 @@ impl Actor {
             client: Client::new(servers)?,
             redis: None,
             resending: None,
+            once: Arc::new(OnceClient::new(servers, coordinator)?),
             methods: setup.redis.clone(),
             coordinator: servers.coordinators[coordinator].clone(),
             replicas: servers.replicas.clone(),

@@ -11,13 +11,15 @@ use checker::event::{Action, Stage};
 use checker::names::CREDIT_BANK_PREFIX;
 use checker::value::{ACCOUNTS, Account, Payment, Put, Value, letter, part_key};
 use rand::RngExt;
-use redis::{Value as Reply, cmd};
+use redis::{Cmd, Value as Reply, cmd};
 
 use crate::client::{Outcome, RedisClient};
 use crate::model::setup::Method;
 use crate::workload::actor::Actor;
 use crate::workload::bank::{BANKS, HOT};
-use crate::workload::redis::{Completed, Query, aborted, complete, parse, queries, read, script};
+use crate::workload::redis::{
+    Completed, Query, aborted, complete, multi, parse, queries, read, script,
+};
 
 pub(super) const QUERY: Query = ("HMGET", &["balance", "by", "version"]);
 
@@ -64,9 +66,13 @@ impl CreditBanks {
         let payment = Payment { id: actor.next_number(), from, to, amount };
 
         let method = actor.draw_method();
+        let once = Arc::clone(&actor.once);
         let (event, redis) = actor.invoke_redis(Action::Transfer, bank, Value::Payment(payment));
         let puts = match method {
-            Method::Multi => pay_by_multi(redis, bank, payment).await,
+            Method::Multi => incremented(payment, multi(redis, increments(bank, payment)).await),
+            Method::Http => {
+                incremented(payment, once.exec(payment.id, increments(bank, payment)).await)
+            }
             Method::Watch => pay_by_watch(redis, bank, payment).await,
             Method::Script => pay_by_script(redis, bank, payment).await,
         };
@@ -77,11 +83,7 @@ impl CreditBanks {
 }
 
 /// Increments both accounts without reading them first.
-async fn pay_by_multi(
-    redis: &mut RedisClient,
-    bank: &str,
-    payment: Payment,
-) -> Result<Vec<Put>, Outcome> {
+fn increments(bank: &str, payment: Payment) -> Vec<Cmd> {
     let commands = payment.changes().into_iter().flat_map(|(account, change)| {
         let key = part_key(bank, account);
         [
@@ -91,16 +93,20 @@ async fn pay_by_multi(
             cmd("HSET").arg((&key, "by", payment.id)).take(),
         ]
     });
+    commands.collect()
+}
 
-    let replies = redis.exec(commands.collect(), true).await?;
-    let replies = replies.ok_or_else(|| aborted(Method::Multi))?;
-
+/// What [`increments`] have written.
+fn incremented(
+    payment: Payment,
+    replies: Result<Vec<Reply>, Outcome>,
+) -> Result<Vec<Put>, Outcome> {
     let put = |((account, _), replies): ((usize, i64), &[Reply])| {
         let (balance, version, after, _): (i64, u64, Option<u64>, u8) =
             parse(Reply::Array(replies.into()))?;
         Ok(Put { account, after: after.unwrap_or(0), balance, version: Some(version) })
     };
-    payment.changes().into_iter().zip(replies.chunks(4)).map(put).collect()
+    payment.changes().into_iter().zip(replies?.chunks(4)).map(put).collect()
 }
 
 /// Reads both accounts, and overwrites them unless they have changed.

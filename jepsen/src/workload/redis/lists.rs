@@ -14,7 +14,9 @@ use crate::model::setup::Method;
 use crate::workload::actor::Actor;
 use crate::workload::keys::Keys;
 use crate::workload::lists::{draw_lists, sets};
-use crate::workload::redis::{Completed, Query, aborted, complete, parse, queries, read, script};
+use crate::workload::redis::{
+    Completed, Query, aborted, complete, multi, parse, queries, read, script,
+};
 
 pub(super) const QUERY: Query = ("LRANGE", &["0", "-1"]);
 
@@ -66,9 +68,12 @@ async fn append(actor: &mut Actor, set: &Arc<str>) -> Event {
     };
 
     let method = actor.draw_method();
+    let once = Arc::clone(&actor.once);
     let (event, redis) = actor.invoke_redis(Action::Append, set, appends(&[]));
+    let pushes = keys.iter().map(|key| cmd("RPUSH").arg(key).arg(number).take()).collect();
     let lengths = match method {
-        Method::Multi => append_by_multi(redis, &keys, number).await,
+        Method::Multi => multi(redis, pushes).await.map(Reply::Array).and_then(parse),
+        Method::Http => once.exec(number, pushes).await.map(Reply::Array).and_then(parse),
         Method::Watch => append_by_watch(redis, &keys, number).await,
         Method::Script => {
             let letters: String = lists.iter().copied().map(letter).collect();
@@ -77,24 +82,13 @@ async fn append(actor: &mut Actor, set: &Arc<str>) -> Event {
         }
     };
 
-    let result = lengths.and_then(|lengths| {
+    let result = lengths.and_then(|lengths: Vec<u64>| {
         if lengths.len() != lists.len() {
             return Err(Outcome::Invalid(format!("lengths {lengths:?} for the lists {lists:?}")));
         }
         Ok((appends(&lengths), None))
     });
     complete(actor, event, result)
-}
-
-/// Returns the new lengths.
-async fn append_by_multi(
-    redis: &mut RedisClient,
-    keys: &[String],
-    number: u64,
-) -> Result<Vec<u64>, Outcome> {
-    let pushes = keys.iter().map(|key| cmd("RPUSH").arg(key).arg(number).take());
-    let replies = redis.exec(pushes.collect(), true).await?;
-    parse(Reply::Array(replies.ok_or_else(|| aborted(Method::Multi))?))
 }
 
 /// Reads the lists and replaces them, so that an append that `WATCH` misses is lost. Returns the

@@ -70,7 +70,7 @@ async fn read_all(
 ) -> Result<redis::Value, Outcome> {
     let keys: Vec<String> = (0..count).map(|part| part_key(name, part)).collect();
     let replies = match method {
-        Method::Multi => redis.exec(queries(&keys, query), false).await?,
+        Method::Multi | Method::Http => redis.exec(queries(&keys, query), false).await?,
         Method::Watch => {
             // An empty transaction succeeds only if the reads before it were a snapshot.
             let replies = redis.watch(&keys, queries(&keys, query)).await?;
@@ -87,6 +87,11 @@ async fn read_all(
     Ok(redis::Value::Array(replies))
 }
 
+/// Executes writes between `MULTI` and `EXEC`.
+async fn multi(redis: &mut RedisClient, writes: Vec<Cmd>) -> Result<Vec<redis::Value>, Outcome> {
+    redis.exec(writes, true).await?.ok_or_else(|| aborted(Method::Multi))
+}
+
 fn queries(keys: &[String], (name, arguments): Query) -> Vec<Cmd> {
     keys.iter().map(|key| cmd(name).arg(key).arg(arguments).take()).collect()
 }
@@ -100,7 +105,9 @@ fn script(command: &str, source: &str, arguments: impl redis::ToRedisArgs) -> Cm
 fn aborted(method: Method) -> Outcome {
     match method {
         Method::Watch => Outcome::Failed("a watched key has changed".into()),
-        Method::Multi | Method::Script => Outcome::Invalid("EXEC aborted without WATCH".into()),
+        Method::Multi | Method::Script | Method::Http => {
+            Outcome::Invalid("EXEC aborted without WATCH".into())
+        }
     }
 }
 
