@@ -193,7 +193,8 @@ class Client:
             raise TypeError(f"unknown options: {', '.join(unknown)}")
 
         if options.get("deduplicate", True):
-            request.headers["Idempotency-Key"] = options.get("idempotency_key") or str(uuid.uuid4())
+            given = options.get("idempotency_key")
+            request.headers["Idempotency-Key"] = str(uuid.uuid4()) if given is None else given
 
         condition = options.get("condition")
         if condition == "absent":

@@ -1,5 +1,6 @@
 // The TypeScript client of SageDB, over its HTTP API. See docs/clients.md.
 
+import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
 import { ClientError } from "./error.js";
 import { type ApiRequest, type ClientOptions, pause, Transport } from "./transport.js";
@@ -181,9 +182,9 @@ export class Client {
 }
 
 /** The content type and the body of a `PUT`. */
-function content(value: Value, { type }: PutOptions): [string, BodyInit] {
+function content(value: Value, { type }: PutOptions): [string, ApiRequest["body"]] {
   // The copy keeps all attempts equal, even if the caller reuses its buffer.
-  if (value instanceof Uint8Array) return ["application/octet-stream", new Uint8Array(value)];
+  if (value instanceof Uint8Array) return ["application/octet-stream", new Uint8Array(value).buffer];
   if (typeof value === "string" && type !== "document") return ["text/plain; charset=utf-8", value];
   return ["application/json", stringify(value)];
 }
@@ -199,13 +200,12 @@ function stringify(json: Value): string {
 /** In JSON, bytes are base64. */
 function encode(part: Compare | Op): object {
   if (!("value" in part && part.value instanceof Uint8Array)) return part;
-  const characters = Array.from(part.value, (byte) => String.fromCharCode(byte));
-  return { ...part, type: "bytes", value: btoa(characters.join("")) };
+  return { ...part, type: "bytes", value: Buffer.from(part.value).toString("base64") };
 }
 
 function decode<T extends Pick<Item, "value" | "type">>(item: T): T {
   if (item.type === "bytes" && typeof item.value === "string") {
-    item.value = Uint8Array.from(atob(item.value), (character) => character.charCodeAt(0));
+    item.value = new Uint8Array(Buffer.from(item.value, "base64"));
   }
   return item;
 }

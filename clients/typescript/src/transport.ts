@@ -32,7 +32,7 @@ export interface ApiRequest {
   path: string;
   query?: Query;
   headers?: Record<string, string>;
-  body?: BodyInit;
+  body?: string | ArrayBuffer;
 }
 
 export class Transport {
