@@ -12,8 +12,9 @@ import sys
 
 import pytest
 
+from support import http_clients
 from support.nodes import SAGE
-from support.processes import ROOT, free_ports
+from support.processes import ROOT, Processes, free_ports
 from support.programs import JVM_FLAGS, SOURCES
 from support.search import SEARCH_PYTHON, STAND_INS
 
@@ -58,6 +59,23 @@ def test_a_javascript_recipe_works_as_documented(dev, processes, page):
 
     errors = follow(processes, page, {4000: dev.port, 3000: free_ports()})
     assert errors == ""
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("language", http_clients.LANGUAGES)
+def test_a_shop_counts_exactly_while_its_nodes_are_killed(processes: Processes, language: str) -> None:
+    if language == "python":
+        http_clients.install_wheel(processes)
+        # Without `site`, the shop sees only the wheel and the dependencies that it declares.
+        processes.env |= {"SHOP": f"{sys.executable} -S shop.py", "PYTHONPATH": "packages"}
+    else:
+        http_clients.install_tarball(processes)
+        processes.env["SHOP"] = "node shop.mjs"
+
+    (processes.directory / "sage").symlink_to(SAGE)
+    processes.env["PATH"] = f"{processes.directory}:{processes.env['PATH']}"
+    first = free_ports()
+    follow(processes, "shop", {4101: first, 4102: first + 1, 4103: first + 2})
 
 
 @pytest.mark.long(part="libraries")
