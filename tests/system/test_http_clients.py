@@ -195,7 +195,7 @@ def test_a_retry_tells_the_outcome_of_a_transaction(connect: Connect, proxy: Pro
     sell = [{"op": "incr", "key": "stock", "by": -1}]
     sale = client.txn([{"key": "stock", "min": 1}], sell, [{"op": "get", "key": "cart"}])
     assert not sale["succeeded"]
-    assert sale["results"][0]["omitted"]
+    assert sale["results"][0]["code"] == "reply_dropped"
 
     proxy.responses = [LOST]
     assert client.multi_exec([["INCR", "sold"], ["RPUSH", "mail", "a"]]) == [{"result": 1}, {"result": 1}]

@@ -90,8 +90,9 @@ class OpAnswer(TypedDict, total=False):
     found: bool
     value: Value
     type: ValueType
-    # Set instead of `value` after a retry, if the value was too large for the shard to remember.
-    omitted: bool
+    # `reply_dropped` after a retry, if the value of a `get` was too large for the shard to remember.
+    code: str
+    error: str
     version: int
     ts: int
     expires: int

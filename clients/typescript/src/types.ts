@@ -85,8 +85,9 @@ export type Op = { key: string } & (
 export interface OpAnswer extends Partial<Written>, Pick<Item, "value" | "type"> {
   status: number;
   found?: boolean;
-  /** Set instead of `value` after a retry, if the value was too large for the shard to remember. */
-  omitted?: boolean;
+  /** `reply_dropped` after a retry, if the value of a `get` was too large for the shard to remember. */
+  code?: string;
+  error?: string;
 }
 
 export interface TxnAnswer {
