@@ -244,6 +244,14 @@ impl<'a> Node<'a> {
         serde_json::from_slice(&self.text()?).map_err(|_| corrupt())
     }
 
+    /// The text of a [long integer](is_long_integer).
+    pub(crate) fn long_integer(self) -> Result<Option<Cow<'a, [u8]>>> {
+        if self.kind() != Type::Number {
+            return Ok(None);
+        }
+        Ok(Some(self.text()?).filter(|text| is_long_integer(text)))
+    }
+
     /// The length of a string without escapes, in bytes.
     pub(crate) fn string_bytes(self) -> Result<usize> {
         let mut bytes = self.reader.bytes(self.interior());
@@ -283,7 +291,8 @@ impl<'a> Node<'a> {
             return Ok(true);
         }
         if self.kind() == Type::Number {
-            return Ok(self.number()? == other.number()?);
+            let are_long = self.long_integer()?.is_some() && other.long_integer()?.is_some();
+            return Ok(!are_long && self.number()? == other.number()?);
         }
         if !self.is_container() || self.child_count()? != other.child_count()? {
             return Ok(false);
@@ -356,6 +365,12 @@ impl<'a> Iterator for Children<'a> {
         self.next = child.as_ref().map_or(self.parent.end, |child| child.end + 1);
         Some(child)
     }
+}
+
+/// Whether a number is an integer that may not fit into 64 bits. Its [`Number`] may then be
+/// rounded, and only its digits tell it from its neighbors.
+pub(crate) fn is_long_integer(number: &[u8]) -> bool {
+    number.len() > 18 && number.iter().all(|byte| matches!(byte, b'-' | b'0'..=b'9'))
 }
 
 /// Converts an index that counts from the end if it is negative, and clamps it to `0..=len`.

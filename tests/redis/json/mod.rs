@@ -1,6 +1,8 @@
 //! JSON documents in a cluster. `crates/json` tests the single commands, and
 //! `durability/round_trips` restores random documents from RDB files and archives.
 
+mod over_http;
+
 use serde_json::json;
 
 use crate::common::metrics::Metrics;

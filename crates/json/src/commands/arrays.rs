@@ -140,7 +140,7 @@ pub(super) fn len(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
 /// `JSON.ARRINDEX key path json [start [stop]]`. It ends before `stop`, where 0 means the end.
 pub(super) fn index(db: &mut Keyspace<'_>, args: &mut Args<'_>) -> Result<Reply> {
     let target = Target::parse(args)?;
-    let wanted = Json::parse(args.bytes()?, &db.budget)?;
+    let wanted = Json::parse_with(args.bytes()?, target.numbers(db)?, &db.budget)?;
     let start = if args.is_empty() { 0 } else { args.integer()? };
     let stop = if args.is_empty() { 0 } else { args.integer()? };
     args.end()?;

@@ -67,7 +67,11 @@ pub(super) fn calculate(
     };
 
     let results = target.write_each(db, Type::Number, operation.event(), &|editor, node| {
-        let result = operation.apply(&node.number()?, &operand)?;
+        let number = node.number()?;
+        if number.is_f64() && node.long_integer()?.is_some() {
+            return Err(CommandError::error("the integer has more than 64 bits"));
+        }
+        let result = operation.apply(&number, &operand)?;
         editor.replace(node, result.to_string().into())?;
         Ok(number_reply(&result))
     })?;

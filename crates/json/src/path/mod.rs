@@ -67,8 +67,15 @@ enum Filter {
 type Comparison = fn(Option<Ordering>) -> bool;
 
 #[derive(Clone, Debug)]
+struct Literal {
+    value: Scalar,
+    /// The text of a [long integer](crate::node::is_long_integer).
+    digits: Option<String>,
+}
+
+#[derive(Clone, Debug)]
 enum Operand {
-    Literal(Scalar),
+    Literal(Literal),
     /// A path from `@`.
     Relative(Vec<Segment>),
     /// A path from `$`. Its `id` is unique within the whole path.

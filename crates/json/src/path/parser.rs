@@ -14,8 +14,8 @@ use std::cmp::Ordering::{Equal, Greater, Less};
 
 use keyspace::redis::error::{CommandError, Result};
 
-use super::{Comparison, Filter, Operand, Segment, Selector};
-use crate::node::{Scalar, quote};
+use super::{Comparison, Filter, Literal, Operand, Segment, Selector};
+use crate::node::{Scalar, is_long_integer, quote};
 
 /// The deepest nesting of filters and parentheses.
 const NESTING_MAX: usize = 32;
@@ -154,16 +154,18 @@ impl<'a> Parser<'a> {
             return Ok(Operand::Absolute { id: self.rest.len(), segments: self.segments()? });
         }
         if let Some(string) = self.string()? {
-            return Ok(Operand::Literal(Scalar::String(string)));
+            return Ok(Operand::Literal(Literal { value: Scalar::String(string), digits: None }));
         }
 
         let token = self.take_while(|next| next.is_ascii_alphanumeric() || "+-.".contains(next));
-        Ok(Operand::Literal(match token {
+        let value = match token {
             "null" => Scalar::Null,
             "true" => Scalar::Boolean(true),
             "false" => Scalar::Boolean(false),
             _ => Scalar::Number(token.parse().map_err(|_| self.error("expected an operand"))?),
-        }))
+        };
+        let digits = is_long_integer(token.as_bytes()).then(|| token.to_owned());
+        Ok(Operand::Literal(Literal { value, digits }))
     }
 
     fn name(&mut self) -> Result<&'a str> {

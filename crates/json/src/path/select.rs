@@ -11,7 +11,7 @@ use std::rc::Rc;
 use keyspace::redis::error::{CommandError, Result};
 
 use super::pattern::Patterns;
-use super::{Filter, Operand, Segment, Selector};
+use super::{Filter, Literal, Operand, Segment, Selector};
 use crate::node::{Node, Scalar, Type, clamp_index};
 
 /// What an evaluation computes only once, because it doesn't depend on the tested node.
@@ -197,7 +197,7 @@ fn matches_pattern<'a>(
 
 /// The values of an operand.
 enum Terms<'path, 'a> {
-    Literal(&'path Scalar),
+    Literal(&'path Literal),
     Matches(Vec<Node<'a>>),
     Cached(Rc<[Node<'a>]>),
 }
@@ -205,14 +205,14 @@ enum Terms<'path, 'a> {
 /// One of them.
 #[derive(Clone, Copy)]
 enum Term<'path, 'a> {
-    Literal(&'path Scalar),
+    Literal(&'path Literal),
     Node(Node<'a>),
 }
 
 impl Operand {
     fn evaluate<'a>(&self, current: Node<'a>, cache: &mut Cache<'a>) -> Result<Terms<'_, 'a>> {
         Ok(match self {
-            Self::Literal(scalar) => Terms::Literal(scalar),
+            Self::Literal(literal) => Terms::Literal(literal),
             Self::Relative(segments) => Terms::Matches(select_with(segments, current, cache)?),
             Self::Absolute { id, segments } => {
                 if !cache.operands.contains_key(id) {
@@ -229,7 +229,7 @@ impl Operand {
 impl<'path, 'a> Terms<'path, 'a> {
     fn iter(&self) -> impl Iterator<Item = Term<'path, 'a>> {
         let (literal, nodes) = match self {
-            Self::Literal(scalar) => (Some(Term::Literal(scalar)), &[][..]),
+            Self::Literal(literal) => (Some(Term::Literal(literal)), &[][..]),
             Self::Matches(nodes) => (None, &nodes[..]),
             Self::Cached(nodes) => (None, &nodes[..]),
         };
@@ -240,21 +240,44 @@ impl<'path, 'a> Terms<'path, 'a> {
 impl<'path> Term<'path, '_> {
     /// What a comparison must charge for the term. A node pays when its text is read.
     fn literal_bytes(self) -> usize {
-        if let Self::Literal(Scalar::String(text)) = self { text.len() } else { 0 }
+        if let Self::Literal(Literal { value: Scalar::String(text), .. }) = self {
+            text.len()
+        } else {
+            0
+        }
     }
 
     /// Arrays and objects are either equal, or have no order.
     fn compare(self, other: Self) -> Result<Option<Ordering>> {
         if let (Some(left), Some(right)) = (self.scalar()?, other.scalar()?) {
-            return Ok(left.compare(&right));
+            let order = left.compare(&right);
+            return if order == Some(Ordering::Equal) {
+                self.break_tie(other).map(Some)
+            } else {
+                Ok(order)
+            };
         }
         let (Self::Node(left), Self::Node(right)) = (self, other) else { return Ok(None) };
         Ok(left.equals(right)?.then_some(Ordering::Equal))
     }
 
+    /// The order of two scalars that seem equal. Long integers may only have been rounded alike.
+    fn break_tie(self, other: Self) -> Result<Ordering> {
+        let digits = |term| match term {
+            Self::Literal(literal) => Ok(literal.digits.clone().map(String::into_bytes)),
+            Self::Node(node) => node.long_integer().map(|text| text.map(Cow::into_owned)),
+        };
+        let (Some(left), Some(right)) = (digits(self)?, digits(other)?) else {
+            return Ok(Ordering::Equal);
+        };
+
+        let order = (left.len(), &left).cmp(&(right.len(), &right));
+        Ok(if left.starts_with(b"-") { order.reverse() } else { order })
+    }
+
     fn scalar(self) -> Result<Option<Cow<'path, Scalar>>> {
         match self {
-            Self::Literal(scalar) => Ok(Some(Cow::Borrowed(scalar))),
+            Self::Literal(literal) => Ok(Some(Cow::Borrowed(&literal.value))),
             Self::Node(node) => Ok(node.scalar()?.map(Cow::Owned)),
         }
     }

@@ -276,7 +276,7 @@ fn a_path_pays_for_the_bytes_that_it_parses_and_compares() {
         "$.b[?(@==$.s)]".into(),
         "$.o['y','z']".into(),
         format!("$.a[{}0]", "400,".repeat(100)),
-        format!("$.a[:40][?('{text}'<'{text}')]"),
+        format!("$.a[?('{text}'<'{text}')]"),
     ] {
         assert!(replica.run(&format!("JSON.GET k {path}")).contains("took too long"), "{path:.20}");
     }
@@ -292,10 +292,18 @@ fn an_object_of_the_http_api_is_changed_by_path_and_keeps_its_other_members() {
     assert_eq!(replica.run("JSON.MGET k .id"), "(123456789012345678901234567890)");
     assert_eq!(replica.run("JSON.ARRINDEX k $.* 1.5"), "(:-1 nil :0)");
 
-    assert_eq!(replica.run("JSON.NUMINCRBY k .a[0] 4"), "5");
+    assert_eq!(replica.run("JSON.NUMINCRBY k .a[0] 4"), "5 or (:5)");
     assert_eq!(replica.run("JSON.ARRAPPEND k .a 0.10"), ":3");
     assert_eq!(replica.run(r#"JSON.MERGE k $ {"b":2.0E0}"#), "+OK");
     assert_eq!(replica.stored().value, string(&format!(r#"{{"a":[5,2,0.10],{kept},"b":2.0E0}}"#)));
+
+    // As doubles, these ids would be equal.
+    let [one, two] = ["123456789012345678901234567891", "123456789012345678901234567892"];
+    replica.store(string(&format!("[{one},{two}]")));
+    assert_eq!(replica.run(&format!("JSON.GET k $[?(@=={two})]")), format!("[{two}]"));
+    assert_eq!(replica.run(&format!("JSON.GET k $[?(@<{two})]")), format!("[{one}]"));
+    assert_eq!(replica.run(&format!("JSON.ARRINDEX k . {two}")), ":1");
+    assert!(replica.run("JSON.NUMINCRBY k [0] 1").starts_with("-ERR"));
 
     assert_eq!(replica.run("JSON.SET k $ [1.10]"), "+OK");
     assert_eq!(replica.stored().value, string("[1.10]"));
