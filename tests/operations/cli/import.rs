@@ -39,7 +39,7 @@ async fn records_load_alike_however_their_file_was_saved() {
         (CLEAN.replace('\n', ",\n\n,,,\n").into(), price),
         (format!("Products,,\n\n{CLEAN}").into(), price),
         (utf16, price),
-        (semicolons.into(), &["--number", "price", "--decimal-comma"]),
+        (semicolons.into(), &["--number", "price", "--decimal", "comma"]),
         (format!("\u{feff}{json_lines}").into(), &[]),
     ] {
         let shown = String::from_utf8_lossy(&content);
@@ -66,13 +66,15 @@ async fn an_invalid_file_writes_nothing_and_names_the_line() {
     let mut world = World::new();
     let dev = dev(&mut world, 1).await;
 
-    let tables: [(&[u8], &str); 10] = [
+    let tables: [(&[u8], &str); 12] = [
         (b"sku,n\r\n1,1\r\n\r\n2,2\r\n1,3\r\n", "line 5 repeats the key \"p:1\" of line 2"),
         (b"sku,n,text\n1,1,\"a\nb\"\n\n,2,c\n", "line 5: its \"sku\" is empty"),
         (b"sku,n\n1,1\n2\n", "line 3: it has 1 of 2 cells"),
         (b"sku,n\n1,1\n2,2,3\n", "line 3: column 3 has no name"),
         (b"sku,n,text\n1,1,a\n2,2,\"b\n3,3,c\n", "line 3 has a quote that is not closed"),
-        (b"sku;n\n1;4,5\n", "--decimal-comma"),
+        (b"sku,n,text\n1,1,\"12 inch\n2,2,\"b\"\n", "line 2 has a quote that doesn't end"),
+        (b"sku;n\n1;4,5\n", "--decimal"),
+        (b"sku;n\n1;1.234\n", "--decimal"),
         (b"sku,n\n1,1\n2,NaN\n", "line 3: its \"n\" is \"NaN\""),
         (b"sku,n\n1,1\n\xe4,2\n", "line 3 is not UTF-8"),
         (b"SKU,n\n1,1\n", "line 1 is \"SKU,n\""),

@@ -34,9 +34,12 @@ pub struct ImportArgs {
     /// The CSV columns that hold numbers, separated by commas. Other cells stay text
     #[arg(long, value_name = "COLUMN", value_delimiter = ',')]
     number: Vec<String>,
-    /// Those numbers have a decimal comma, as in 4,50
-    #[arg(long, requires = "number")]
-    decimal_comma: bool,
+    /// The decimal separator of those numbers. By default a point, unless that is ambiguous
+    #[arg(long, value_name = "SEPARATOR", requires = "number", value_parser = one_of(&[
+        ("point", '.', "As in 4.50"),
+        ("comma", ',', "As in 4,50"),
+    ]))]
+    decimal: Option<char>,
     /// Delete the keys after this time, such as 30m
     #[arg(long, value_name = "DURATION", value_parser = ttl_ms)]
     ttl: Option<u64>,
@@ -58,7 +61,7 @@ impl ImportArgs {
             key: self.key,
             database: self.database.number(),
             numbers: self.number,
-            has_decimal_comma: self.decimal_comma,
+            decimal: self.decimal,
             ttl_ms: self.ttl,
         };
 

@@ -64,9 +64,10 @@ impl Restore<'_> {
         Box::pin(async move {
             if self.merge.is_none() {
                 let held = self.client.count(self.prefix).await?;
+                let scope = if self.prefix.is_empty() { "" } else { " with this prefix" };
                 ensure!(
                     held == 0,
-                    "the cluster holds {}; --merge says which value wins, such as cluster or file",
+                    "the cluster holds {}{scope}; --merge says which value wins, such as cluster or file",
                     key_count(held)
                 );
             }

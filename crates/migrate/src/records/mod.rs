@@ -32,8 +32,8 @@ pub struct RecordOptions {
     pub database: u8,
     /// The columns of a CSV file that hold numbers.
     pub numbers: Vec<String>,
-    /// Whether those are written as in `4,50`.
-    pub has_decimal_comma: bool,
+    /// Their decimal separator, `.` or `,`, if the user has named it.
+    pub decimal: Option<char>,
     /// The time to live of the keys, in milliseconds.
     pub ttl_ms: Option<u64>,
 }
@@ -92,13 +92,14 @@ pub fn convert(
 }
 
 fn is_json(path: &Path, input: &BackupInput) -> anyhow::Result<bool> {
-    if path.extension().is_some_and(|suffix| suffix.eq_ignore_ascii_case("csv")) {
+    let suffix = path.extension().unwrap_or_default().to_ascii_lowercase();
+    if suffix == "csv" {
         return Ok(false);
     }
     let (mut text, _) = input.open_text()?;
     match text.fill_buf()?.trim_ascii_start().first() {
         Some(b'[') => bail!("it has a JSON array; convert it to JSON Lines with jq -c '.[]'"),
-        first => Ok(first == Some(&b'{')),
+        first => Ok(first == Some(&b'{') || suffix == "jsonl" || suffix == "ndjson"),
     }
 }
 

@@ -18,9 +18,6 @@ use crate::backup::BackupInput;
 const DELIMITERS: &[u8] = b",;\t|";
 /// The header is among this many first rows.
 const HEADER_ROWS_MAX: usize = 50;
-/// A row after the end of the file. The parser accepts a quote that is never closed, but then this
-/// row becomes part of its cell.
-const END: &str = "\n\0end of the file\n";
 
 /// The records below the header.
 pub(super) struct Table<'a> {
@@ -36,6 +33,7 @@ pub(super) struct Table<'a> {
 impl<'a> Table<'a> {
     pub(super) fn open(input: &BackupInput, options: &'a RecordOptions) -> anyhow::Result<Self> {
         let (rows, header) = find_header(input, options)?;
+        check_quotes(input.open_text()?.0, rows.delimiter)?;
         let columns: Vec<String> = header.cells.iter().map(|name| name.trim().into()).collect();
 
         let mut seen = HashSet::new();
@@ -80,7 +78,7 @@ impl<'a> Table<'a> {
             render_text(name, &mut value);
             value.push(b':');
             if self.options.numbers.contains(name) {
-                let number = number(cell.trim(), self.options.has_decimal_comma);
+                let number = number(cell.trim(), self.options.decimal, self.rows.delimiter);
                 value.extend(number.with_context(|| format!("its {name:?} is {cell:?}"))?.bytes());
             } else {
                 render_text(cell, &mut value);
@@ -102,7 +100,6 @@ fn find_header(input: &BackupInput, options: &RecordOptions) -> anyhow::Result<(
     for delimiter in DELIMITERS {
         let mut rows = Rows::open(input, *delimiter)?;
         for _ in 0..HEADER_ROWS_MAX {
-            // With a wrong delimiter, quotes can seem to be open.
             let row = match rows.next_row() {
                 Ok(Some(row)) => row,
                 other => {
@@ -129,15 +126,25 @@ fn find_header(input: &BackupInput, options: &RecordOptions) -> anyhow::Result<(
 }
 
 /// A cell as a JSON number, with the same digits if possible; `null` if it is empty.
-fn number(cell: &str, has_decimal_comma: bool) -> anyhow::Result<String> {
+fn number(cell: &str, decimal: Option<char>, delimiter: u8) -> anyhow::Result<String> {
     if cell.is_empty() {
         return Ok("null".into());
     }
-    ensure!(!(has_decimal_comma && cell.contains('.')), "a number can't have a point here");
-    ensure!(
-        has_decimal_comma || !cell.contains(','),
-        "remove separators of thousands, or add --decimal-comma"
-    );
+
+    // Spreadsheets use semicolons where `1.234` means more than a thousand.
+    let may_be_thousands =
+        delimiter == b';' && cell.split_once('.').is_some_and(|(_, after)| after.len() == 3);
+    match decimal {
+        Some(decimal) => ensure!(
+            !cell.contains(if decimal == '.' { ',' } else { '.' }),
+            "save the numbers without separators of thousands"
+        ),
+        None => ensure!(
+            !cell.contains(',') && !may_be_thousands,
+            "if that separates thousands, save the numbers without; if it is a decimal separator, \
+             name it with --decimal"
+        ),
+    }
 
     let cell = cell.replace(',', ".");
     if cell.parse::<Number>().is_ok() {
@@ -152,6 +159,40 @@ fn number(cell: &str, has_decimal_comma: bool) -> anyhow::Result<String> {
     Ok(number.context("expected a number")?.to_string())
 }
 
+/// Checks that each quoted cell ends where the cell does. The parser accepts a stray quote, and
+/// would read the rows up to the next one as a single cell.
+fn check_quotes(text: impl BufRead, delimiter: u8) -> anyhow::Result<()> {
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    enum Position {
+        CellStart,
+        Unquoted,
+        Quoted,
+        AfterQuote,
+    }
+
+    let mut position = Position::CellStart;
+    let (mut line, mut opened) = (1_u64, 0);
+    for byte in text.bytes() {
+        let byte = byte?;
+        position = match (position, byte) {
+            (Position::CellStart, b'"') => {
+                opened = line;
+                Position::Quoted
+            }
+            (Position::Quoted, b'"') | (Position::AfterQuote, b'\r') => Position::AfterQuote,
+            (Position::Quoted, _) | (Position::AfterQuote, b'"') => Position::Quoted,
+            _ if byte == delimiter || byte == b'\n' => Position::CellStart,
+            (Position::AfterQuote, _) => {
+                bail!("line {opened} has a quote that doesn't end its cell")
+            }
+            (Position::CellStart | Position::Unquoted, _) => Position::Unquoted,
+        };
+        line += u64::from(byte == b'\n');
+    }
+    ensure!(position != Position::Quoted, "line {opened} has a quote that is not closed");
+    Ok(())
+}
+
 /// A row that is not blank.
 struct Row {
     /// The line on which it begins.
@@ -159,41 +200,36 @@ struct Row {
     cells: Vec<String>,
 }
 
-/// The text of a file and its [`END`], with a limit for each row.
+/// The text of a file and a last line break, with a limit for each row.
 type Text = Take<Chain<Box<dyn BufRead + Send>, &'static [u8]>>;
 
 struct Rows {
     reader: Reader<Text>,
+    delimiter: u8,
     record: ByteRecord,
 }
 
 impl Rows {
     fn open(input: &BackupInput, delimiter: u8) -> anyhow::Result<Self> {
-        let text = input.open_text()?.0.chain(END.as_bytes()).take(0);
+        let text = input.open_text()?.0.chain(&b"\n"[..]).take(0);
         let mut builder = ReaderBuilder::new();
         builder.delimiter(delimiter).has_headers(false).flexible(true);
         // With CRLF as a terminator, the parser would count each line too late.
         builder.terminator(Terminator::Any(b'\n'));
-        Ok(Self { reader: builder.from_reader(text), record: ByteRecord::new() })
+        Ok(Self { reader: builder.from_reader(text), delimiter, record: ByteRecord::new() })
     }
 
     fn next_row(&mut self) -> anyhow::Result<Option<Row>> {
         loop {
             self.reader.get_mut().set_limit(VALUE_BYTES_MAX as u64);
             let has_row = self.reader.read_byte_record(&mut self.record)?;
-            let text = self.record.as_slice();
-            ensure!(has_row, "it has too many empty lines");
-            if text == END.trim().as_bytes() {
+            let lines = self.record.as_slice().split(|byte| *byte == b'\n').count() as u64;
+            let line = self.reader.position().line().saturating_sub(lines);
+            ensure!(self.reader.get_ref().limit() > 0, "line {} is too long for a value", line + 1);
+            if !has_row {
                 return Ok(None);
             }
 
-            let breaks = text.split(|byte| *byte == b'\n').count() as u64 - 1;
-            let line = self.reader.position().line() - breaks;
-            ensure!(self.reader.get_ref().limit() > 0, "line {line} is longer than any value");
-            ensure!(!text.ends_with(END.as_bytes()), "line {line} has a quote that is not closed");
-
-            // The row's own line break was counted, too.
-            let line = line - 1;
             let cells = self.record.iter().map(|cell| str::from_utf8(cell).map(str::to_owned));
             let Ok(mut cells) = cells.collect::<Result<Vec<_>, _>>() else {
                 bail!("line {line} is not UTF-8; save the file as CSV UTF-8");
