@@ -84,7 +84,12 @@ impl Headroom {
         if fits && before as u64 <= group_share {
             return Ok(());
         }
-        Err(Error::NoCapacity(Space::Memory { max: self.max_memory }).into())
+        Err(Error::NoCapacity(self.space()).into())
+    }
+
+    /// What a write lacks if it is not admitted.
+    pub(super) fn space(self) -> Space {
+        Space::Memory { max: self.max_memory }
     }
 }
 

@@ -14,6 +14,7 @@
 //! leader answers the retry with 6 instead of counting to 7.
 
 pub(super) mod blocked;
+mod keyed;
 mod spans;
 pub(super) mod time_steps;
 
@@ -31,7 +32,6 @@ use sagedb_protocol::command::{Action, ClientWrite, Commit, Outcome};
 use sagedb_protocol::moves::KeyedWriteId;
 use sagedb_protocol::output::{Applied, Output, SpanProgress};
 use sagedb_protocol::redis::Unit;
-use sagedb_protocol::remembered;
 use sagedb_protocol::versions::check_loggable;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::error::{Decline, Error, Space};
@@ -48,6 +48,7 @@ use crate::executor::redis::UnitRunner;
 use crate::executor::sampling::Sampler;
 use crate::executor::throttle::{Allowance, Meter};
 use crate::executor::view::{View, ViewRole};
+use crate::executor::writes::keyed::Verdict;
 use crate::executor::writes::spans::delete_span;
 use crate::executor::{Executed, Executor, Inputs, http, recency};
 use crate::store::dedup::{Dedup, keyed_id};
@@ -166,13 +167,13 @@ impl Executor {
             return Executed::Refused(refusal.clone());
         }
 
-        if ids.keyed.is_some()
-            && let Some(abort) = keyed_abort(write, &result)
-        {
-            // The coordinator goes on with a cross-shard transaction, under the same key.
-            let goes_on = matches!(abort, Abort::Foreign(_) | Abort::ForeignSpan(_));
-            let ids = if goes_on { Ids::default() } else { ids };
-            return self.remember(ids, ts, Ok(Output::Aborted(Box::new(abort))));
+        if let (ClientWrite::Redis(pipeline), Some(_), Ok(output)) = (write, &ids.keyed, &result) {
+            match keyed::judge(&pipeline.units, output, &writes, inputs) {
+                Verdict::Commit => {}
+                Verdict::Refuse(error) => return Executed::Refused(error),
+                Verdict::Abort(abort) => return self.remember(ids, ts, Ok(Output::Aborted(abort))),
+                Verdict::GoOn => return self.remember(Ids::default(), ts, result),
+            }
         }
 
         // A write without effects may need no log entry.
@@ -581,18 +582,6 @@ fn needs_quorum(write: &ClientWrite, writes: &WriteSet) -> bool {
         // A server sends these. Without its confirmation, an element would be delivered twice.
         ClientWrite::Redis(pipeline) if pipeline.units.iter().all(settles_pop) => false,
         _ => !writes.effects().is_empty(),
-    }
-}
-
-/// Why a Redis unit with an idempotency key must have no effect, if that is so.
-fn keyed_abort(write: &ClientWrite, result: &Result<Output, Decline>) -> Option<Abort> {
-    match (write, result) {
-        (_, Ok(Output::Aborted(abort))) => Some((**abort).clone()),
-        (ClientWrite::Redis(pipeline), Ok(Output::Replies(replies))) => {
-            let mut units = pipeline.units.iter().zip(replies.iter());
-            units.find_map(|(unit, reply)| remembered::check_reply(unit, reply).err())
-        }
-        _ => None,
     }
 }
 

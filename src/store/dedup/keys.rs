@@ -1,8 +1,9 @@
 //! Idempotency keys of clients: the result of each write with a key, for at least ten minutes.
 //!
-//! Time is the group's time. The newest [`IDEMPOTENCY_KEYS_SPARED`] keys stay at any age, so that a
-//! clock far ahead does not make the group forget recent writes. Later entries remove older keys,
-//! a few at a time. Only the leader limits the table, by refusing new keys.
+//! Time is the group's time. The newest [`IDEMPOTENCY_KEYS_SPARED`] keys stay at any age, unless
+//! their results are long, so that a clock far ahead does not make the group forget recent writes.
+//! Later entries remove older keys, a few at a time. Only the leader limits the table, by refusing
+//! new keys.
 //!
 //! Below [`KEEPS_ALL_LEVEL`], a table with [`IDEMPOTENCY_KEYS_ASSURED`] keys keeps them for only
 //! one minute, and accepts twice that number from other groups.
@@ -79,14 +80,23 @@ impl IdempotencyKeys {
         if may_overlap { Some(Outcome::Declined(Decline::Regrouped)) } else { None }
     }
 
-    /// Whether the table can take a new key at `now` and stay within `memory_max` bytes. The first
-    /// [`IDEMPOTENCY_KEYS_ASSURED`] keys fit unless their results are long. So does one that
-    /// replaces an expired key.
+    /// Whether the table can take a new key at `now` and stay within `memory_max` bytes. Unless its
+    /// results are long, the first [`IDEMPOTENCY_KEYS_ASSURED`] keys always fit, and so does one
+    /// that replaces an expired key.
     pub(super) fn has_capacity(&self, level: u8, now: TimestampMs, memory_max: u64) -> bool {
-        let has_short_results = level < KEYED_UNITS || self.result_bytes <= TXN_ANSWERS_BYTES_MAX;
-        (self.kept.len() < IDEMPOTENCY_KEYS_ASSURED && has_short_results)
+        let is_assured = self.kept.len() < IDEMPOTENCY_KEYS_ASSURED
+            || self.oldest_expiry(level).is_some_and(|at| at < now);
+        (is_assured && !self.has_long_results(level))
             || (level >= KEEPS_ALL_LEVEL && self.memory < memory_max)
-            || self.oldest_expiry(level).is_some_and(|at| at < now)
+    }
+
+    fn has_long_results(&self, level: u8) -> bool {
+        level >= KEYED_UNITS && self.result_bytes > TXN_ANSWERS_BYTES_MAX
+    }
+
+    /// Whether all keys stay, even expired ones.
+    fn is_spared(&self, level: u8) -> bool {
+        self.kept.len() <= IDEMPOTENCY_KEYS_SPARED && !self.has_long_results(level)
     }
 
     /// Evicts up to `limit` of the keys that have expired at `now`.
@@ -96,8 +106,7 @@ impl IdempotencyKeys {
         for _ in 0..limit {
             match self.by_age.get_min().cloned() {
                 Some((since, record))
-                    if self.kept.len() > IDEMPOTENCY_KEYS_SPARED
-                        && since.saturating_add(retention_ms) < now =>
+                    if !self.is_spared(level) && since.saturating_add(retention_ms) < now =>
                 {
                     self.remove(&record);
                 }
@@ -115,7 +124,7 @@ impl IdempotencyKeys {
 
     /// When the leader should propose an entry for [`Self::expire`].
     pub(super) fn next_purge(&self, level: u8) -> Option<TimestampMs> {
-        if level < KEEPS_ALL_LEVEL || self.kept.len() <= IDEMPOTENCY_KEYS_SPARED {
+        if level < KEEPS_ALL_LEVEL || self.is_spared(level) {
             return None;
         }
         Some(self.oldest_expiry(level)?.saturating_add(PURGE_DELAY_MS))

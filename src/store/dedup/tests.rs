@@ -138,6 +138,26 @@ fn every_key_stays_for_ten_minutes_and_only_memory_limits_new_ones() {
 
 /// A clock that is years ahead makes all keys look old.
 #[test]
+fn long_results_need_free_memory_and_expire_although_they_are_few() {
+    let reply = keyspace::redis::reply::Reply::Bulk(vec![0; 60_000].into());
+    let long = Applied { result: Ok(Output::Replies(vec![reply].into())), ..applied(1) };
+    let late = IDEMPOTENCY_KEPT.as_secs() * 1000 + 1;
+
+    let mut dedup = Dedup::default();
+    let mut count = 0;
+    while dedup.can_add_key(7, late, 0) {
+        dedup.remember_key(name(count, 7, None, 0), long.clone(), 0, 7);
+        count += 1;
+        assert!(dedup.memory() < 2 * TXN_ANSWERS_BYTES_MAX);
+    }
+    assert!(dedup.can_add_key(7, late, u64::MAX));
+
+    assert!(dedup.next_purge(7).is_some());
+    dedup.keys.expire(7, late);
+    assert!(dedup.can_add_key(7, late, 0));
+}
+
+#[test]
 fn the_newest_keys_stay_however_old_they_look() {
     let mut dedup = Dedup::default();
     for number in 0..IDEMPOTENCY_KEYS_SPARED + 20 {

@@ -5,6 +5,7 @@ use serde_json::{Value as Json, json};
 use super::assert_error;
 use crate::common::http::{Response, fetch};
 use crate::common::resp::connect;
+use crate::common::until::until;
 use crate::common::world::World;
 use crate::redis::execution::{dev, pair};
 
@@ -124,4 +125,28 @@ async fn a_retry_is_recognized_at_another_node_after_a_move() {
     send_all(&world, &two.url).await;
     world.sage(&two.url, &["ring", "remove", "red"]).await.exited(0);
     send_all(&world, &one.url).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_for_lack_of_memory_is_not_remembered() {
+    let mut world = World::new();
+    let mut dev = world.dev(&["--nodes", "1", "--shards", "1", "--max-memory", "64MiB"]);
+    world.start(&mut dev).await;
+    let write = async |key: u32| {
+        let key = key.to_string();
+        send(&world, &dev.url, &key, &json!(["SETRANGE", key, 4_000_000, "x"])).await
+    };
+
+    let mut key = 0;
+    let refused = loop {
+        match write(key).await {
+            written if written.status == 200 => key += 1,
+            refused => break refused,
+        }
+        assert!(key < 100, "the memory is never full");
+    };
+    assert_error(&refused.json(), "OOM");
+
+    assert_eq!(connect(&dev.url).call("FLUSHALL"), "OK");
+    until("the retry succeeds", async || write(key).await.check(200)).await;
 }

@@ -33,6 +33,6 @@ pub enum OpError {
     #[error("a page of the collection is missing or incomplete; restore it from its first page")]
     MissingPage,
     /// A retry gets this instead of a long value that the first attempt has read. Since version 7.
-    #[error("the value was read, but was too long to remember for a retry; read the key again")]
+    #[error("the value was read, but was too long to remember for a retry")]
     NotKept,
 }
