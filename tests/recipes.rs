@@ -22,7 +22,7 @@ use crate::common::world::{World, port_of};
 pub(crate) mod lock;
 
 /// All pages. Each has a test below, or in `system/test_recipes.py` if it installs packages.
-const PAGES: [&str; 18] = [
+const PAGES: [&str; 19] = [
     "asynq",
     "backup",
     "bullmq",
@@ -36,6 +36,7 @@ const PAGES: [&str; 18] = [
     "redlock",
     "registry",
     "semantic-search",
+    "shop",
     "sidekiq",
     "spring-boot",
     "transactions",
