@@ -11,7 +11,9 @@
 //!
 //! **Allowed origins** (CORS, Fetch Standard §3.2) may read and write. But a page of another origin
 //! must send its own token: `Basic` credentials are removed, because the browser may have attached
-//! the login of the console.
+//! a login that it has cached.
+//!
+//! **The console** must send its own token, too. Otherwise a cached login would outlast a sign-out.
 
 use std::str::FromStr;
 
@@ -34,6 +36,7 @@ use crate::api::sender::NeedsPassword;
 /// How long a browser may remember a preflight, in seconds.
 const PREFLIGHT_SECONDS: &str = "600";
 
+static FROM_CONSOLE: HeaderName = HeaderName::from_static("x-sage-console");
 static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -75,6 +78,8 @@ impl FromStr for AllowedOrigin {
 pub(crate) enum Page {
     /// The request is from a page of this server, or from no page.
     Own,
+    /// The console of this server, which has its own form for credentials.
+    Console,
     /// A page of this allowed origin.
     Allowed { origin: HeaderValue, needs_password: bool },
     /// Any other page. Its browser hides the response from it.
@@ -90,7 +95,7 @@ impl Page {
                 && headers.get(&SEC_FETCH_DEST).is_some_and(|target| target == "document")
         };
         if !is_cross_origin(headers) || follows_link() {
-            return Self::Own;
+            return if headers.contains_key(&FROM_CONSOLE) { Self::Console } else { Self::Own };
         }
 
         // Sandboxed frames and local files all have the origin `null`.
@@ -142,7 +147,7 @@ impl Page {
             Self::Allowed { needs_password: true, .. } => {
                 request.extensions_mut().insert(NeedsPassword);
             }
-            Self::Allowed { needs_password: false, .. } | Self::Foreign => {}
+            Self::Allowed { needs_password: false, .. } | Self::Console | Self::Foreign => {}
         }
         if !request.headers().get_all(AUTHORIZATION).iter().all(is_bearer) {
             request.headers_mut().remove(AUTHORIZATION);

@@ -31,7 +31,7 @@ use crate::api::handlers::upgrade::Rpc;
 use crate::api::handlers::{
     backup, indexes, keys, kv, members, metrics, ring, search, settings, status, txn, users, watch,
 };
-use crate::api::headers::request_id;
+use crate::api::headers::{prefers_page, request_id};
 use crate::api::openapi;
 use crate::api::query::ApiCall;
 use crate::api::sender::{AdmitClient, LoginFailures, RequestSender};
@@ -280,7 +280,8 @@ impl Endpoint {
         sender: &mut RequestSender,
     ) -> Result<Response, Error> {
         let Self { operation, handler, failures, .. } = self;
-        let needs_user = operation.needs_user() || sender.needs_password;
+        let is_page = operation.has_page() && prefers_page(call.request.headers());
+        let needs_user = (operation.needs_user() && !is_page) || sender.needs_password;
         let Some(users) = self.users.as_ref().filter(|_| needs_user) else {
             return handler(call).await;
         };

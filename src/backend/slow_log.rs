@@ -72,10 +72,8 @@ impl SlowLog {
     }
 }
 
-/// Returns a test of whether `user` may see a command. Seeing the commands of other users needs the
-/// same rights as `MONITOR`.
+/// Returns a test of whether `user` may see a command.
 fn visibility(user: Option<&User>) -> impl Fn(&SlowCommand) -> bool {
-    let restricted =
-        user.filter(|user| !user.reads_all_keys() || user.check_command("monitor").is_err());
+    let restricted = user.filter(|user| !user.sees_all_commands());
     move |command| restricted.is_none_or(|user| command.user == user.name)
 }

@@ -2,6 +2,8 @@
 //!
 //! The protocol is JSON over HTTP, and the tests need only a few of its commands.
 
+use std::path::Path;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value as Json, json};
 
@@ -74,12 +76,26 @@ impl Browser {
         self.call("POST", "/goog/cdp/execute", &body).await.expect(command);
     }
 
-    /// Sends these credentials with all further requests.
-    pub(crate) async fn log_in(&self, user: &str, password: &str) {
-        let credentials = BASE64_STANDARD.encode(format!("{user}:{password}"));
-        let headers = json!({"Authorization": format!("Basic {credentials}")});
-        self.devtools("Network.enable", json!({})).await;
-        self.devtools("Network.setExtraHTTPHeaders", json!({"headers": headers})).await;
+    /// Fills in the console's form, which it first opens if the cluster needs no password.
+    pub(crate) async fn send_login(&self, user: &str, password: &str) {
+        until("the form is shown", async || {
+            self.command("#sign-in", "click", &json!({})).await.ok();
+            self.command("#login-name", "clear", &json!({})).await
+        })
+        .await;
+        self.enter("#login-name", user).await;
+        self.enter("#login-token", password).await;
+        self.click("#login-submit").await;
+    }
+
+    pub(crate) async fn sign_in(&self, user: &str, password: &str) {
+        self.send_login(user, password).await;
+        self.until_shows("#user", &format!("Signed in as {user}")).await;
+    }
+
+    pub(crate) async fn save_downloads_in(&self, directory: &Path) {
+        let behavior = json!({"behavior": "allow", "downloadPath": directory});
+        self.devtools("Browser.setDownloadBehavior", behavior).await;
     }
 
     /// Shows the page as a phone in dark mode does.

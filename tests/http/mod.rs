@@ -3,9 +3,6 @@
 mod client;
 mod commands;
 pub(crate) mod console;
-mod console_commands;
-mod console_health;
-mod console_search;
 mod contract;
 pub(crate) mod expiry;
 pub(crate) mod fake_kv;

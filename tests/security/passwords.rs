@@ -89,8 +89,8 @@ async fn a_lone_node_with_a_password_needs_no_secret_and_refuses_all_peers() {
     world.sage(&format!("redis://:p%C3%A4$$@{remote}"), &["get", "a"]).await.exited(0);
 
     let browser = Browser::start(&mut world).await;
-    browser.open(&url.replace("//", "//default:p%C3%A4$$@")).await;
     browser.open(url).await;
+    browser.sign_in("default", "pä$$").await;
     browser.until_shows("#charts", "Requests per second").await;
 }
 

@@ -138,6 +138,16 @@ impl User {
         self.selectors.iter().any(|selector| selector.has_all_keys(Right::Read))
     }
 
+    /// Whether the user may see the commands of other users, which needs the rights for `MONITOR`.
+    pub fn sees_all_commands(&self) -> bool {
+        self.reads_all_keys() && self.check_command("monitor").is_ok()
+    }
+
+    /// Whether the user may see the clients of other users, which needs the right to kill them.
+    pub fn sees_all_clients(&self) -> bool {
+        self.check_command("client|kill").is_ok()
+    }
+
     /// Whether the user may publish and subscribe to a channel.
     pub fn has_channel(&self, name: &[u8]) -> bool {
         self.selectors.iter().any(|selector| selector.has_channel(name))

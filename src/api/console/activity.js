@@ -21,14 +21,23 @@ function showBusiest(nodes) {
 
 async function pollSlowLog(options) {
   if (!maySeeSlowLog) return;
-  const response = await send("GET", "slowlog", {}, { accept: [403], ...options });
-  maySeeSlowLog = response.ok;
-  const { entries = [] } = await response.json();
+  let entries = [];
+  try {
+    ({ entries } = await (await send("GET", "slowlog", {}, options)).json());
+  } catch (error) {
+    if (error.kind !== "forbidden") throw error;
+    maySeeSlowLog = false;
+  }
+
   const row = ({ ts, micros, args }) => [args.join(" "), formatLatency(micros / 1e6), CLOCK.format(ts)];
-  const none = maySeeSlowLog ? "No command was slow." : "You may not see the slow log.";
-  showActivity("slow", ["Command", "Took", "At"], entries.slice(0, ACTIVITY_ROWS).map(row), none);
+  const isPartial = maySeeSlowLog && session.user?.sees_all_commands === false;
+  let none = isPartial ? "None of your commands was slow." : "No command was slow.";
+  if (!maySeeSlowLog) none = "You may not see the slow log.";
+  const note = isPartial ? "You may not see the commands of other users." : undefined;
+  showActivity("slow", ["Command", "Took", "At"], entries.slice(0, ACTIVITY_ROWS).map(row), none, note);
 }
 
-function showActivity(id, columns, rows, none) {
-  show(byId(id), rows.length ? table(columns, rows) : element("p", { class: "quiet" }, none));
+function showActivity(id, columns, rows, none, note) {
+  const remark = (text) => element("p", { class: "quiet" }, text);
+  show(byId(id), rows.length ? table(columns, rows) : remark(none), note && remark(note));
 }

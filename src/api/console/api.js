@@ -9,30 +9,58 @@ let clockAhead = 0;
 const serverNow = () => Date.now() + clockAhead;
 
 /** The time until a key or field expires; empty if it doesn't. */
-const timeLeft = (expires) => (expires ? formatSpan(expires - serverNow()) : "");
+function timeLeft(expires) {
+  if (!expires) return "";
+  return expires > serverNow() ? formatSpan(expires - serverNow()) : "expired";
+}
 
-/** A request that was refused, or got no answer: then `status` is 0. */
-class RequestError extends Error {
-  constructor(status, message) {
-    super(message);
-    this.status = status;
+/** How often a request is sent if it is safe to repeat. A load balancer may then choose another node. */
+const ATTEMPTS_MAX = 3;
+
+/** A header with which a write takes effect once, however often it is sent. */
+function once() {
+  return { "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") };
+}
+
+/** Sends a request as the user, who may have to sign in first. */
+async function send(method, path, query, options = {}) {
+  const isRepeatable = method === "GET" || options.headers?.["Idempotency-Key"];
+  let doubt;
+  for (let attempt = 1; ; attempt += 1) {
+    await session.needed?.promise;
+    const { login } = session;
+    try {
+      return await sendAs(login, method, path, query, options);
+    } catch (error) {
+      if (error.kind === "unauthorized") {
+        requireLogin(login);
+        continue;
+      }
+      // A later refusal says nothing about an earlier attempt of a write.
+      if (method !== "GET" && error.isInDoubt) doubt = error;
+      const mayWork = error.kind === "unreachable" && error.code !== "timeout";
+      if (!isRepeatable || !mayWork || attempt >= ATTEMPTS_MAX) throw doubt ?? error;
+    }
   }
 }
 
-/** Sends a request. Fails unless the status is 2xx or in `accept`. */
-async function send(method, path, query, { accept = [], ...options } = {}) {
-  const url = `${path}?${new URLSearchParams(query)}`;
+/** Sends a request once. Fails unless the status is 2xx or in `accept`. `timeout` is in milliseconds. */
+async function sendAs(login, method, path, query, { accept = [], timeout = 0, ...options }) {
+  // The document's own URL may have credentials, which `fetch` would refuse.
+  const url = new URL(`${path}?${new URLSearchParams(query)}`, location.origin + location.pathname);
+  const headers = { ...options.headers, ...loginHeaders(login) };
+  const signal = timeout ? AbortSignal.timeout(timeout) : options.signal;
   let response;
   try {
-    response = await fetch(url, { method, ...options });
+    response = await fetch(url, { method, ...options, headers, signal, cache: "no-store" });
   } catch {
-    throw new RequestError(0, "the coordinator does not respond");
+    throw RequestError.silence(signal?.aborted ? "timeout" : undefined);
   }
+  if (!response.ok && !accept.includes(response.status)) throw await RequestError.of(response);
+
   const date = Date.parse(response.headers.get("date"));
   if (date) clockAhead = date - Date.now();
-  if (response.ok || accept.includes(response.status)) return response;
-  const body = await response.json().catch(() => ({}));
-  throw new RequestError(response.status, body.error ?? `the server answered ${response.status}`);
+  return response;
 }
 
 /**
@@ -43,7 +71,7 @@ async function read(path, query, options) {
   try {
     return await send("GET", path, { timeout: "2s", ...query }, options);
   } catch (error) {
-    if (error.status !== 503) throw error;
+    if (error.kind !== "unavailable") throw error;
     return send("GET", path, { ...query, consistency: "stale" }, options);
   }
 }
@@ -88,12 +116,6 @@ async function readShard(key) {
   return (await response.json()).shard;
 }
 
-/** When a key expires; 0 if it never does, or has no value. */
-async function readExpiry(key) {
-  const response = await send("HEAD", "kv", { key, raw: true }, { accept: [404] });
-  return Number(response.headers.get("x-sage-expires") ?? 0);
-}
-
 /**
  * Writes a value if the key still has this version. `lifetime` has the `ttl`, if there is one.
  * Returns the value as it is stored, or null after a conflict.
@@ -110,7 +132,7 @@ async function writeValue(key, version, value, lifetime) {
 
 async function putString(key, version, { type, text }, lifetime) {
   const [, contentType] = VALUE_TYPES.find(([name]) => name === type);
-  const headers = { ...ifStill(version), "Content-Type": contentType };
+  const headers = { ...ifStill(version), ...once(), "Content-Type": contentType };
   const response = await send("PUT", "kv", { key, ...lifetime }, { accept: [412], headers, body: text });
   return response.status === 412 ? null : { ...(await response.json()), text };
 }
@@ -123,12 +145,13 @@ async function putDocument(key, version, { type, text }, lifetime) {
   const get = JSON.stringify({ op: "get", key });
   const body = `{"if":[${JSON.stringify({ key, version })}],"then":[${put},${get}]}`;
 
-  const response = await send("POST", "txn", {}, { body });
+  const response = await send("POST", "txn", {}, { headers: once(), body });
   const { succeeded, results } = jsonMembers(await response.text());
   if (succeeded !== "true") return null;
 
   const [written, stored] = jsonParts(results);
-  return { ...JSON.parse(written), text: jsonMembers(stored).value };
+  // The response to a retry lacks a long value.
+  return { ...JSON.parse(written), text: jsonMembers(stored).value ?? text };
 }
 
 /** The condition that the key still has a version; 0 means that it has no value. */

@@ -11,7 +11,7 @@ const CLIENT_STATES = { b: "blocked", P: "subscribed", x: "in MULTI", O: "monito
 let clientRows = [];
 
 /** Loads the list while it is shown. */
-async function pollClients(options) {
+async function pollClients(options = {}) {
   if (byId("clients").hidden) return;
   try {
     const [own, list] = await runCommands(0, [["CLIENT", "ID"], ["CLIENT", "LIST"]], options);
@@ -45,7 +45,9 @@ function showClients() {
   const shown = Math.min(rows.length, CLIENT_ROWS_MAX);
 
   byId("clients-state").className = "quiet";
-  show(byId("clients-state"), shown < clientRows.length ? `${EXACT.format(shown)} of ${all}.` : `${all}.`);
+  const count = shown < clientRows.length ? `${EXACT.format(shown)} of ${all}` : all;
+  const { name, sees_all_clients: seesAll = true } = session.user ?? {};
+  show(byId("clients-state"), seesAll ? `${count}.` : `${count} of ${name}. You may not see those of other users.`);
   show(byId("client-rows"), shown ? table(CLIENT_COLUMNS, rows.slice(0, shown)) : []);
 }
 

@@ -2,24 +2,25 @@
 
 // The present in the Cluster view: what is wrong, the groups with their replicas, and the nodes.
 
-/** A cluster with more groups gets a table instead of cards, and shows only the worst problems. */
+/** A cluster with more groups gets a table instead of cards. */
 const CARDS_MAX = 6;
-const PROBLEMS_MAX = 3;
+/** During a move, counting visits each key. So only this many are counted exactly. */
+const COUNTED_KEYS_MAX = 1_000_000;
 const PREFIXES_MAX = 3;
 /** The most nodes whose distances are all shown. */
 const DISTANCES_MAX = 5;
 
 /** Shows the body of `GET /cluster`. */
-function showCluster({ groups, problems, archive, recent_writes: writes }) {
+async function showCluster({ groups, problems, archive, recent_writes: writes }) {
   const critical = problems.filter(({ severity }) => severity === "critical").length;
   const state = critical ? "critical" : problems.length ? "warning" : "good";
-  const size = `${totalKeys(groups)} in ${plural(groups.length, "shard")}, ${copies(groups)}`;
+  const size = `${await totalKeys(groups)} in ${plural(groups.length, "shard")}, ${copies(groups)}`;
   const summary = headline(groups, problems);
   byId("health").className = state;
   const details = size + archiveAge(archive) + movingKeys(groups) + crossShardShare(writes);
   show(byId("health"), summary, element("small", {}, details));
   const isLarge = groups.length > CARDS_MAX;
-  show(byId("problems"), (isLarge ? problems.slice(0, PROBLEMS_MAX) : problems).map(problemItem));
+  show(byId("problems"), problems.map(problemItem));
   show(byId("groups"), isLarge ? groupTable(groups) : groups.map(groupCard));
   show(byId("nodes"), nodeTable(groups));
   document.title = problems.length ? `${summary} – SageDB` : "SageDB";
@@ -35,10 +36,17 @@ function headline(groups, problems) {
 /** The status of the leader, or else of any replica that responds. */
 const bestReplica = ({ replicas, leader }) => replicas.find(({ url }) => url === leader) ?? replicas[0];
 
-function totalKeys(groups) {
+async function totalKeys(groups) {
   const known = groups.flatMap((group) => bestReplica(group) ?? []);
-  const total = plural(known.reduce((sum, { keys }) => sum + keys, 0), "key");
-  return known.length < groups.length ? `at least ${total}` : total;
+  const total = known.reduce((sum, { keys }) => sum + keys, 0);
+  if (known.length < groups.length) return `at least ${plural(total, "key")}`;
+  if (!known.some((replica) => replica.has_moving_keys)) return plural(total, "key");
+
+  // Some keys are in two shards. A user without rights to all keys gets no count.
+  const counting = total <= COUNTED_KEYS_MAX && session.user?.sees_all_commands !== false;
+  const count = async () => (await send("GET", "count", { timeout: "1s" }, { timeout: POLL_TIMEOUT_MS })).json();
+  const counted = counting && (await count().catch(() => null));
+  return counted ? plural(counted.count, "key") : `at most ${plural(total, "key")}`;
 }
 
 function copies(groups) {

@@ -11,12 +11,15 @@ const REPLY_CHARS_MAX = 100_000;
 /** The commands that may have a password among their arguments. */
 const HAS_PASSWORD = /^(auth|hello|migrate|sentinel|acl setuser|config set)\b/i;
 const SELECT = /^select\s+(\d|1[0-5])$/i;
-const FLUSHES = {
-  flushall: () => "Delete all keys of all databases?",
-  flushdb: (db) => `Delete all keys of database ${db}?`,
-  "function flush": () => "Delete all functions?",
-  "script flush": () => "Delete all cached scripts?",
-};
+/** The commands that delete much, as patterns for their line, and what to ask first. */
+const QUESTIONS = [
+  [/^flushall\b/, () => "Delete all keys of all databases?"],
+  [/^flushdb\b/, (db) => `Delete all keys of database ${db}?`],
+  [/^function flush\b/, () => "Delete all functions?"],
+  [/^script flush\b/, () => "Delete all cached scripts?"],
+  [/^ft\.(dropindex|_dropindexifx) .* dd *$/s, (_, index) => `Delete the index ${index} and all keys that it covers?`],
+  [/^ft\.(drop|_dropifx) (?!.* (_force)?keepdocs *$)/s, (_, index) => `Delete the index ${index} and all keys that it covers?`],
+];
 
 /** An argument: in double quotes with escapes, in single quotes, or bare. */
 const ARGUMENT = /\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s"']\S*))(?:\s+|$)/y;
@@ -98,8 +101,7 @@ async function runLine(db, text) {
     args = splitLine(text);
     reply = SELECT.test(text) ? new TextEncoder().encode("OK") : await replyTo(db, args);
   } catch (error) {
-    const isInDoubt = error.status === 0;
-    reply = new Error(`${error.message}${isInDoubt ? "; the command may have been executed" : ""}`);
+    reply = new Error(`${error.message}${error.isInDoubt ? "; the command may have been executed" : ""}`);
   }
 
   // A line that can't be split, or a mistyped command, may have a password, too.
@@ -111,6 +113,7 @@ async function runLine(db, text) {
   output.className = reply instanceof Error ? "error" : "";
   output.textContent = shown.length > REPLY_CHARS_MAX ? `${shown.slice(0, REPLY_CHARS_MAX)}… (cut)` : shown;
   byId("transcript").scrollTop = byId("transcript").scrollHeight;
+  if (!byId("data").hidden) reloadData();
 }
 
 /** Whether the server has executed a command, or has documented it. */
@@ -120,20 +123,45 @@ function isKnown(args, reply) {
 }
 
 async function replyTo(db, args) {
-  const [name, subcommand] = args.map((arg) => arg.toLowerCase());
-  if (name === "multi") throw new Error("each line executes on its own; for a transaction, use EVAL");
+  if (args[0].toLowerCase() === "multi") throw new Error("each line executes on its own; for a transaction, use EVAL");
 
-  const flush = [name, `${name} ${subcommand}`].find((called) => Object.hasOwn(FLUSHES, called));
-  if (flush) {
-    // Chromium gives the focus back after a dialog, but not the caret.
-    line.blur();
-    const isWanted = await confirmed(`${FLUSHES[flush](db)} This can't be undone.`, "Delete");
-    line.focus();
-    if (!isWanted) throw new Error("cancelled");
+  const question = QUESTIONS.find(([pattern]) => pattern.test(args.join(" ").toLowerCase()))?.[1];
+  if (question && !(await askAtLine(`${question(db, args[1])} This can't be undone.`, "Delete"))) {
+    throw new Error("cancelled");
   }
 
   const [reply] = await runCommands(db, [args]);
   return reply;
+}
+
+async function askAtLine(question, action) {
+  // Chromium gives the focus back after a dialog, but not the caret.
+  line.blur();
+  const isWanted = await confirmed(question, action);
+  line.focus();
+  return isWanted;
+}
+
+/** Executes a line after the earlier ones. */
+function submitLine(text) {
+  // A line acts on the database that is shown now, even if it must wait for earlier ones.
+  const db = Number(byId("command-database").value);
+  const selected = text.match(SELECT)?.[1];
+  if (selected) selectDatabase(selected);
+  if (text) running = running.then(() => runLine(db, text));
+}
+
+/** The field would join pasted lines to one command. So they run one by one, if the user agrees. */
+async function pasteLines(event) {
+  const pasted = (event.clipboardData ?? event.dataTransfer).getData("text/plain");
+  const text = line.value.slice(0, line.selectionStart) + pasted + line.value.slice(line.selectionEnd);
+  const lines = text.split(/[\r\n]/).map((part) => part.trim()).filter(Boolean);
+  if (lines.length < 2) return;
+
+  event.preventDefault();
+  if (!(await askAtLine(`Run these ${lines.length} commands, one by one?\n\n${lines.join("\n")}`, "Run"))) return;
+  line.value = "";
+  lines.forEach(submitLine);
 }
 
 function remember(text) {
@@ -155,7 +183,7 @@ function recall(step) {
 /** Without the right to `COMMAND DOCS`, there are just no suggestions. */
 async function loadCommandDocs() {
   commandDocs = [];
-  const docs = await runCommand(0, "COMMAND", "DOCS").catch(() => null);
+  const docs = await runCommand(0, ["COMMAND", "DOCS"]).catch(() => null);
   const asText = (reply) => (Array.isArray(reply) ? reply.map(asText) : textOf(reply));
   commandDocs = docs && describeCommands(asText(docs)).sort((a, b) => a.name.localeCompare(b.name));
   showSuggestions();
@@ -212,12 +240,9 @@ byId("command-form").addEventListener("submit", (event) => {
   line.value = "";
   earlier.at = 0;
   showSuggestions();
-
-  // A line acts on the database that is shown now, even if it must wait for earlier ones.
-  const db = Number(byId("command-database").value);
-  const selected = text.match(SELECT)?.[1];
-  if (selected) selectDatabase(selected);
-  if (text) running = running.then(() => runLine(db, text));
+  submitLine(text);
 });
+line.addEventListener("paste", pasteLines);
+line.addEventListener("drop", pasteLines);
 for (let db = 0; db < DATABASES; db += 1) byId("command-database").append(new Option(db, db));
 byId("command-database").addEventListener("change", ({ target }) => selectDatabase(target.value));

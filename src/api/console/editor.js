@@ -20,6 +20,8 @@ let savedText = "";
 let theirs = null;
 /** The key for which the conflict is shown. */
 let conflictKey;
+/** The shard of the open key. */
+let openedShard = "…";
 /** The write in progress. Another key is opened only after it has ended. */
 let writing = Promise.resolve();
 
@@ -40,6 +42,7 @@ async function openEditor(key) {
   openedKey = key;
   if (key === undefined) document.querySelector("#keys [aria-current]")?.focus();
   byId("editor").hidden = key === undefined;
+  byId("ttl").value = "";
   load(noValue());
   byId("new-key").value = key ? nameOf(key) : "";
   if (key === null) byId("new-key").focus();
@@ -53,11 +56,24 @@ async function openEditor(key) {
     if (!value) say("This key has no value.");
     if (value?.isStale) say(STALE, "error");
   } catch (error) {
-    if (key === openedKey) say(sentence(error.message), "error");
+    if (key === openedKey) showError(error);
   }
 }
 
-/** Puts a value into the editor. */
+/** Loads the open key again, unless that would replace what the user has typed. */
+async function reloadValue() {
+  const key = openedKey;
+  const isUntouched = () => key === openedKey && field.value === savedText;
+  if (!key || !isUntouched()) return;
+
+  const value = await readValue(key);
+  if (!isUntouched()) return;
+  load(value ?? noValue());
+  if (!value) say("This key has no value.");
+  await collection?.shown;
+}
+
+/** Puts a value into the editor. A time to live that was typed stays. */
 function load(value) {
   byId("editor").classList.remove("loading");
   opened = value;
@@ -75,9 +91,9 @@ function load(value) {
 function settle(text) {
   savedText = text;
   theirs = null;
-  byId("ttl").value = "";
   byId("conflict").hidden = true;
-  showFacts("…");
+  openedShard = "…";
+  showFacts();
   if (opened.version > 0) showShard();
   say("");
 }
@@ -124,21 +140,23 @@ function excerpt({ type, bytes, text }) {
 async function showShard() {
   const key = openedKey;
   const shard = await readShard(key).catch(() => "unknown");
-  if (key === openedKey) showFacts(shard);
+  if (key !== openedKey) return;
+  openedShard = shard;
+  showFacts();
 }
 
-function showFacts(shard) {
-  const { version, type, bytes, written, expires, page } = opened;
+function showFacts() {
+  const { version, type, bytes, written, expires } = opened;
   const exists = version > 0;
   const names = { document: "JSON document", json: "JSON string", text: "Text", bytes: "Bytes", zset: "Sorted set" };
-  const name = names[type] ?? `${type[0].toUpperCase()}${type.slice(1)}`;
-  const size = collection ? sizeOf(type, opened.text, page?.[2]) : formatBytes(bytes.length);
+  const name = isInteger(opened) ? "Integer" : names[type] ?? `${type[0].toUpperCase()}${type.slice(1)}`;
+  const size = collection ? plural(collection.count, "item") : formatBytes(bytes.length);
   const facts = [
     ["Type", `${name}, ${size}`],
     ["Version", String(version)],
     ["Written", DATE.format(written)],
-    ["Expires", expires ? `in ${formatSpan(expires - serverNow())}` : "never"],
-    ["Shard", shard],
+    ["Expires", expires ? timeLeft(expires).replace(/^\d/, "in $&") : "never"],
+    ["Shard", openedShard],
   ];
   byId("editor-title").textContent = openedKey ? fullNameOf(openedKey) : "New key";
   byId("new-fields").hidden = exists;
@@ -156,11 +174,15 @@ function showFacts(shard) {
   show(byId("value-note"), ...note());
 }
 
+/** Redis clients write such a value as any other string, so it can become any text. */
+function isInteger({ type, text }) {
+  return type === "json" && /^-?\d+$/.test(text);
+}
+
 function note() {
-  if (collection) return [];
+  if (collection) return collection.groups.length ? [collection.groups.join("\n")] : [];
   if (field.readOnly) {
-    const query = new URLSearchParams({ key: openedKey, raw: true });
-    const link = element("a", { href: `kv?${query}`, download: "value" }, "Download it");
+    const link = element("a", { id: "download", href: dataRoute({ key: openedKey }) }, "Download it");
     return ["This value can't be edited here. ", link, "."];
   }
   if (opened.type === "document") return ["Integers of 64 bits are exact. Other numbers become doubles."];
@@ -168,19 +190,36 @@ function note() {
   return isIndented ? ["Indented for reading. It is saved on one line, as it was."] : [];
 }
 
-/** The `ttl` to save with: what was typed, or what is left of the current one. */
-async function timeToLive(key, version) {
-  const typed = byId("ttl").value.trim();
-  if (typed) return typed === "none" ? {} : { ttl: typed };
+/** Saves the open value as a file. A link to the server could not send the token. */
+function download() {
+  const href = URL.createObjectURL(new Blob([opened.bytes], { type: "application/octet-stream" }));
+  element("a", { href, download: "value" }).click();
+  URL.revokeObjectURL(href);
+}
 
-  // Another client may have touched the key, which doesn't change the version.
-  const expires = version > 0 ? await readExpiry(key) : 0;
-  return expires ? { ttl: `${Math.max(1, expires - serverNow())}ms` } : {};
+/** The `ttl` to save with: what was typed, or else the key's own. */
+function timeToLive() {
+  const typed = byId("ttl").value.trim();
+  return typed === "none" ? {} : { ttl: typed || "keep" };
 }
 
 /** Runs a write after the previous one, and shows its error. */
 function write(action) {
-  writing = writing.then(action).catch((error) => say(sentence(error.message), "error"));
+  writing = writing.then(action).catch(showError);
+}
+
+function showError(error) {
+  say(sentence(error.message), "error");
+}
+
+/** Marks the error of a write that may have taken effect. */
+async function mayBeLost(sending) {
+  try {
+    return await sending;
+  } catch (error) {
+    if (!error.isInDoubt) throw error;
+    throw new Error(`${error.message}. The change may have been made; it is safe to try again`);
+  }
 }
 
 /** The key that the form of a new value names. */
@@ -197,22 +236,25 @@ async function save() {
 
 /** Saves the text of the field if the key has this version; 0 means that it has no value. */
 async function saveOver(key, version) {
-  const type = opened.version > 0 ? opened.type : byId("new-type").value;
   const shown = field.value;
+  let type = opened.version > 0 ? opened.type : byId("new-type").value;
+  if (isInteger(opened) && (jsonError(shown) || shown !== shown.trim())) type = "text";
   const fault = type !== "text" && jsonError(shown);
   if (fault) return say(`This is not JSON: ${fault}`, "error");
 
   say("Saving…", "late");
-  const mine = { type, text: form.store(shown) };
-  const stored = await writeValue(key, version, mine, await timeToLive(key, version));
+  const mine = { type, text: isInteger(opened) ? shown : form.store(shown) };
+  const stored = await mayBeLost(writeValue(key, version, mine, timeToLive()));
   return stored ? saved(key, stored, shown) : showConflict(key, mine);
 }
 
 /** Changes only the time to live. */
 async function touch() {
   const query = { key: openedKey, ttl: byId("ttl").value.trim() };
-  const options = { accept: [412], headers: ifStill(opened.version) };
-  const response = await send("POST", "kv/touch", query, options);
+  // Other clients may change the elements of a collection all the time.
+  const condition = collection ? { "If-Match": "*" } : ifStill(opened.version);
+  const options = { accept: [412], headers: { ...condition, ...once() } };
+  const response = await mayBeLost(send("POST", "kv/touch", query, options));
   if (response.status === 412) return showNewer();
   const { expires = 0 } = await response.json();
   return saved(openedKey, { ...opened, expires }, savedText);
@@ -222,7 +264,9 @@ async function touch() {
 function saved(key, value, shown) {
   const isNew = key !== openedKey;
   openedKey = key;
+  if (isInteger(opened)) form = textForm(value);
   opened = value;
+  byId("ttl").value = "";
 
   // The server normalizes a document: `1.10` becomes `1.1`. Show that, unless the user has typed on.
   const isNormalized = value.type === "document" && textForm(value).store(shown) !== value.text;
@@ -243,7 +287,7 @@ async function showConflict(key, mine) {
     saved(key, theirs, field.value);
     return;
   }
-  let what = "Another client has deleted this key.";
+  let what = opened.expires ? "This key has expired, or another client has deleted it." : "Another client has deleted this key.";
   if (theirs && opened.version === 0) what = "This key exists already.";
   else if (theirs) what = `Another client has saved version ${theirs.version}.`;
   byId("conflict-title").textContent = `${what} Your text is not saved.`;
@@ -255,11 +299,17 @@ async function showConflict(key, mine) {
 
 /** Saves over the version that the conflict has shown, but over no later one. */
 function keepMine() {
+  // The key's own expiry is gone with its value.
+  if (!theirs && opened.expires && !byId("ttl").value.trim()) {
+    byId("ttl").focus();
+    return say("Enter a time to live for the new value, or none.", "error");
+  }
   return saveOver(conflictKey, theirs?.version ?? 0);
 }
 
 function takeTheirs() {
   openedKey = conflictKey;
+  byId("ttl").value = "";
   load(theirs ?? noValue());
   replaceRoute(dataRoute({ key: openedKey }));
 }
@@ -272,13 +322,22 @@ async function showNewer() {
   say(`Nothing was done, because another client has ${what}`, "error");
 }
 
-async function remove() {
-  const options = { accept: [412], headers: ifStill(opened.version) };
-  const response = await send("DELETE", "kv", { key: openedKey }, options);
-  if (response.status === 412) return showNewer();
+/** Deletes the open key if it has the version that is shown, or if the user then insists. */
+async function remove(key) {
+  const request = (condition) =>
+    mayBeLost(send("DELETE", "kv", { key }, { accept: [412], headers: { ...condition, ...once() } }));
+  if (key !== openedKey) return;
+
+  if ((await request(ifStill(opened.version))).status === 412) {
+    await showNewer();
+    const question = `Another client has changed ${nameOf(key)}, and may go on. Delete it anyway?`;
+    if (opened.version === 0 || !(await confirmed(question, "Delete"))) return;
+    await request({});
+  }
+  byId("ttl").value = "";
   load(noValue());
   location.hash = dataRoute();
-  return loadKeys();
+  await loadKeys();
 }
 
 /** Waits for a write in progress, and asks before changes are lost. */
@@ -305,7 +364,14 @@ byId("editor").addEventListener("keydown", (event) => {
   }
 });
 byId("delete").addEventListener("click", async () => {
-  if (await confirmed(`Delete ${fullNameOf(openedKey)}? This can't be undone.`, "Delete")) write(remove);
+  const key = openedKey;
+  const question = `Delete ${nameOf(key)} from database ${databaseOf(key)}? This can't be undone.`;
+  if (await confirmed(question, "Delete")) write(() => remove(key));
+});
+byId("value-note").addEventListener("click", (event) => {
+  if (event.target.id !== "download") return;
+  event.preventDefault();
+  download();
 });
 // A conflict is about the name that was typed before.
 byId("new-key").addEventListener("input", () => (byId("conflict").hidden = true));

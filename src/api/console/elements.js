@@ -1,120 +1,140 @@
 "use strict";
 
-// The elements of a collection, as a table with pages.
+// The elements of a collection, as a table with pages and a filter.
 
 const PAGE_ROWS = 50;
 
-const pairs = (items) => items.flatMap((item, at) => (at % 2 ? [] : [[item, items[at + 1]]]));
-const isEntry = ([id]) => /^\d/.test(id);
-
-/** For each type, its columns and the rows in its JSON. `from` is the rank of the first element. */
-const TABLES = {
-  hash: {
-    columns: ["Field", "Value", "TTL"],
-    rows: (json) =>
-      pairs(jsonParts(json).map((part) => JSON.parse(part))).map(([name, field]) => [
-        name,
-        field.value ?? field,
-        timeLeft(field.expires),
-      ]),
-  },
-  list: {
-    columns: ["Index", "Element"],
-    rows: (json, from) => JSON.parse(json).map((text, at) => [from + at, text]),
-  },
-  set: { columns: ["Member"], rows: (json) => JSON.parse(json).map((member) => [member]) },
-  zset: { columns: ["Member", "Score"], rows: (json) => JSON.parse(json) },
-  // Its consumer groups follow the entries.
-  stream: {
-    columns: ["Id", "Fields"],
-    rows: (json) =>
-      JSON.parse(json)
-        .filter(([id]) => id !== "stream")
-        .map(([id, fields]) => [id, pairs(fields).map((pair) => pair.join(": ")).join("\n")]),
-  },
-};
-
-/** The open collection: the server's page of it, the ranks at which shown pages began, and the shown rows. */
+/**
+ * The open collection: a page of the server, the ranks at which the pages of the table began, and the
+ * shown rows. `marked` is the rank of an element that was just added.
+ */
 let collection = null;
+/** The number of page turns so far. Only the last one is shown. */
+let turns = 0;
 
-/** The number of elements in a value that may be only the first page. */
-function elementCount(type, json, all) {
-  if (all) return all;
-  const rows = TABLES[type].rows(json, 0);
-  return (type === "stream" ? rows.filter(isEntry) : rows).length;
-}
-
-/** Shows the first elements of a value, or nothing if it is no collection. */
+/** Prepares the table for a value, or hides it if that is no collection. */
 function openElements(value) {
-  collection = value.type in TABLES ? { value, starts: [0] } : null;
-  byId("elements").hidden = !collection;
-  if (collection) showElements();
-}
-
-function showElements() {
-  const { value, starts } = collection;
-  const { columns, rows } = TABLES[value.type];
-  const loaded = rows(value.text, value.page?.[0] ?? 0);
-  const [from, to, all] = value.page ?? [0, loaded.length, loaded.length];
-  const start = starts.at(-1);
-  const end = Math.min(start + PAGE_ROWS, to);
-  // A page of a stream may repeat the group and the consumer of its first pending entry.
-  const shown = loaded.slice(start - from, end === to ? undefined : end - from);
-  const text = (cell) => readable(String(cell).slice(0, EXCERPT_BYTES));
-  Object.assign(collection, { end, rows: shown });
-
-  const isEditable = value.type in ELEMENT_EDITS && isText(value.key);
-  const cells = (row, at) => [...row.map(text), ...(isEditable ? [editButton(row, at)] : [])];
-  show(byId("rows"), table(isEditable ? [...columns, ""] : columns, shown.map(cells)));
-  byId("add-element").hidden = !isEditable;
-
-  const [first, last, count] = [Math.min(start + 1, end), end, all].map(EXACT.format);
-  show(byId("rows-state"), `${first} to ${last} of ${count}`);
-  byId("previous").disabled = start === 0;
-  byId("next").disabled = end >= all;
-}
-
-/** Binary elements stay read-only, and so do those whose line breaks a text field would change. */
-function editButton(row, at) {
-  const fitsField = (cell) => isText(cell) && cell.length <= EDIT_BYTES_MAX && !/\r(?!\n)/.test(cell);
-  const hasOneKindOfBreak = (cell) => !cell.includes("\r\n") || !/(?<!\r)\n/.test(cell);
-  if (!row.map(String).every((cell) => fitsField(cell) && hasOneKindOfBreak(cell))) {
-    return element("span", { class: "quiet" }, "read-only");
+  const isSame = collection?.value.key === value.key && collection?.value.type === value.type;
+  byId("elements").hidden = !(value.type in TABLES);
+  if (!isSame) {
+    byId("row-filter").value = "";
+    show(byId("rows"));
   }
-  return element("button", { type: "button", "data-row": at }, "Edit");
+  if (!(value.type in TABLES)) {
+    collection = null;
+    return;
+  }
+
+  const count = value.page?.[2] ?? TABLES[value.type].rows(value.text, 0).length;
+  const starts = isSame ? collection.starts.filter((start) => start === 0 || start < count) : [0];
+  collection = { rows: [], ...(isSame && collection), value, count, starts, groups: [], marked: null };
+  collection.shown = showFirstTime(collection).catch(showError);
 }
 
-/** Loads the open collection again, and stays on its page if that still exists. */
-async function reloadElements() {
-  const { value: old, starts } = collection;
-  const value = await readValue(old.key);
-  if (old.key !== openedKey) return;
-  load(value ?? noValue());
-  if (value?.type !== old.type) return;
+async function showFirstTime(opening) {
+  const stream = opening.value.type === "stream" && (await readStream(opening.value.key));
+  if (collection !== opening) return;
 
-  const count = elementCount(value.type, value.text, value.page?.[2]);
-  await turnTo(starts.filter((start) => start < count));
+  if (stream) Object.assign(collection, { count: stream.length, groups: stream.groups });
+  showFacts();
+  await turnTo(collection.starts);
 }
 
 /** Shows the page that begins at the last of these ranks. */
-async function turnTo(starts) {
+async function turnTo(starts, marked = null) {
+  const turn = (turns += 1);
   const turned = collection;
-  const from = starts.at(-1);
-  let { value } = turned;
-  if (value.page && (from < value.page[0] || from >= value.page[1])) {
-    value = await readValue(value.key, { from });
-    if (collection !== turned) return;
-    if (value?.type !== turned.value.type) return load(value ?? noValue());
-  }
-  collection = { value, starts };
+  const filter = byId("row-filter").value.toLowerCase();
+  // The first cell of a list's row is only its index.
+  const searched = (cells) => (turned.value.type === "list" ? cells.slice(1) : cells);
+  const matches = ({ cells }) => searched(cells).some((cell) => readable(cell).toLowerCase().includes(filter));
+
+  const found = await findRows(turned.value, starts.at(-1), PAGE_ROWS, filter ? matches : () => true);
+  if (collection !== turned || turn !== turns) return;
+  if (!found) return load((await readValue(turned.value.key)) ?? noValue());
+
+  Object.assign(collection, found, { starts, marked, isFiltered: filter !== "" });
   showElements();
+  byId("rows").querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
 }
 
-for (const [id, starts] of [
-  ["previous", () => collection.starts.slice(0, -1)],
-  ["next", () => [...collection.starts, collection.end]],
-]) {
-  byId(id).addEventListener("click", () => {
-    turnTo(starts()).catch((error) => say(sentence(error.message), "error"));
-  });
+/** Shows the page with this rank, without a filter. */
+function turnToRank(rank, marked) {
+  byId("row-filter").value = "";
+  const pages = Math.floor(Math.max(rank, 0) / PAGE_ROWS) + 1;
+  return turnTo(Array.from({ length: pages }, (_, page) => page * PAGE_ROWS), marked);
 }
+
+/** Shows and marks the element that was just added with this name. */
+async function showAdded(name) {
+  const { value, count } = collection;
+  const found = value.type !== "list" && (await findRows(value, 0, 1, ({ cells }) => cells[0] === name));
+  const rank = value.type === "list" ? count - 1 : found?.rows[0]?.rank;
+  if (collection?.value.key === value.key && rank !== undefined) await turnToRank(rank, rank);
+}
+
+function showElements() {
+  const { value, rows, starts, end, count, isFiltered, marked } = collection;
+  if (end === undefined) return;
+
+  const isEditable = value.type in ELEMENT_EDITS && isText(value.key);
+  const cells = (row, at) => [...shownCells(value.type, row), ...(isEditable ? [editButton(row, at, marked)] : [])];
+  const { columns } = TABLES[value.type];
+  show(byId("rows"), table(isEditable ? [...columns, ""] : columns, rows.map(cells)));
+  byId("add-element").hidden = !isEditable;
+
+  const [first, last] = [rows[0], rows.at(-1)].map((row) => EXACT.format((row?.rank ?? -1) + 1));
+  const searched = `${EXACT.format(starts.at(-1) + 1)} to ${EXACT.format(end ?? count)}`;
+  const state = isFiltered ? `${EXACT.format(rows.length)} found in ${searched}` : `${first} to ${last}`;
+  show(byId("rows-state"), `${state} of ${EXACT.format(count)}`);
+
+  byId("first").disabled = byId("previous").disabled = starts.length === 1;
+  byId("next").disabled = end === null;
+  byId("last").disabled = end === null || isFiltered;
+}
+
+function shownCells(type, { cells, expires }) {
+  const texts = cells.map(shortened);
+  if (type === "hash") return [...texts, timeLeft(expires)];
+  if (type !== "stream") return texts;
+
+  const [id, ...fields] = texts;
+  return [id, pairs(fields).map((pair) => pair.join(": ")).join("\n")];
+}
+
+/** The beginning of a long text, and how much is left out. */
+function shortened(text) {
+  const rest = text.length - EXCERPT_BYTES;
+  return readable(text.slice(0, EXCERPT_BYTES)) + (rest > 0 ? `… (${plural(rest, "more character")})` : "");
+}
+
+/** Whether a text field can hold a text. It would change some line breaks, and can't show bytes. */
+function fitsField(text) {
+  const hasOneKindOfBreak = !text.includes("\r\n") || !/(?<!\r)\n/.test(text);
+  return isText(text) && text.length <= EDIT_BYTES_MAX && !/\r(?!\n)/.test(text) && hasOneKindOfBreak;
+}
+
+function editButton({ cells, rank }, at, marked) {
+  if (!cells.every(fitsField)) return element("span", { class: "quiet" }, "read-only");
+  return element("button", { type: "button", "data-row": at, "aria-current": rank === marked && "true" }, "Edit");
+}
+
+for (const [id, turn] of [
+  ["first", () => turnTo([0])],
+  ["previous", () => turnTo(collection.starts.slice(0, -1))],
+  ["next", () => turnTo([...collection.starts, collection.end])],
+  ["last", () => turnToRank(collection.count - 1)],
+]) {
+  byId(id).addEventListener("click", () => turn().catch(showError));
+}
+
+let filterPause;
+byId("row-filter").addEventListener("input", () => {
+  clearTimeout(filterPause);
+  filterPause = setTimeout(() => collection && turnTo([0]).catch(showError), TYPING_PAUSE_MS);
+});
+// Enter would submit the editor's form, and Escape would close it.
+byId("row-filter").addEventListener("keydown", (event) => {
+  if (event.key === "Enter") event.preventDefault();
+  if (event.key === "Escape") event.stopPropagation();
+});

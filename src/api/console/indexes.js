@@ -33,7 +33,7 @@ async function loadIndexes() {
 
   // The server logs each refusal, so a user without the right doesn't poll.
   const isBuilding = loaded.indexes.some(({ info }) => info?.progress < 1);
-  if (loaded.error?.status !== 403) catalog.dueAt = Date.now() + (isBuilding ? 0 : INDEXES_POLL_MS);
+  if (loaded.error?.kind !== "forbidden") catalog.dueAt = Date.now() + (isBuilding ? 0 : INDEXES_POLL_MS);
   Object.assign(catalog, loaded);
   showIndexes();
 }

@@ -4,8 +4,6 @@
 
 /** The changes that are kept and shown. */
 const CHANGES_MAX = 200;
-/** The pause before a refused watch is opened again, in milliseconds. */
-const REOPEN_MS = 1000;
 
 /** What Redis calls a change that names no other cause. */
 const KEYSPACE_EVENTS = { put: "set", delete: "del", expire: "expired" };
@@ -18,55 +16,6 @@ let changes = [];
 let arrived = 0;
 let shown = 0;
 let isPaused = false;
-
-/**
- * Reports every change of keys with a prefix, until the returned function is called. After a
- * failure, the stream continues behind the last change, so nothing is lost or repeated. `onGap` is
- * called if that took so long that the server does not know all changes any more.
- */
-function watchKeys(prefix, { onChange, onGap, onState }) {
-  let source = null;
-  let since = "";
-  let isStopped = false;
-
-  const reopen = () => setTimeout(() => isStopped || open(), REOPEN_MS);
-  const open = async () => {
-    try {
-      // `EventSource` tells neither where it starts nor why it was refused.
-      const response = await send("HEAD", "watch", { prefix, since });
-      since ||= response.headers.get("x-sage-index") ?? "";
-    } catch (error) {
-      if (isStopped) return;
-      if (error.status === 410) {
-        since = "";
-        onGap();
-      }
-      onState("lost");
-      reopen();
-      return;
-    }
-    if (isStopped) return;
-    source = new EventSource(`watch?${new URLSearchParams({ prefix, since })}`);
-    source.addEventListener("open", () => onState("open"));
-    source.addEventListener("error", () => {
-      onState("lost");
-      // After a broken connection, the browser continues by itself, but not after a refusal.
-      if (source.readyState === EventSource.CLOSED) reopen();
-    });
-    for (const kind of ["put", "delete", "expire"]) {
-      source.addEventListener(kind, ({ data, lastEventId }) => {
-        since = lastEventId;
-        onChange(kind, data);
-      });
-    }
-  };
-
-  open();
-  return () => {
-    isStopped = true;
-    source?.close();
-  };
-}
 
 function showLive(parameters) {
   const prefix = parameters.get("prefix") ?? "";
@@ -116,12 +65,13 @@ function changeRow({ kind, data }) {
   );
 }
 
-function showWatchState(state = watching?.state) {
-  if (watching) watching.state = state;
+function showWatchState(state = watching?.state, error = watching?.error) {
+  if (watching) Object.assign(watching, { state, error });
   const waiting = arrived - shown;
   const text = {
     opening: "Connecting…",
-    lost: "The connection is lost. Trying again…",
+    lost: `${sentence(error?.message ?? "the connection is lost")} Trying again…`,
+    refused: error && sentence(error.message),
     open: isPaused
       ? `Paused. ${plural(waiting, "new change")}.`
       : arrived

@@ -13,10 +13,9 @@ async function runCommands(db, commands, options = {}) {
 }
 
 /** Sends one command. Fails if its reply is an error. */
-async function runCommand(db, ...args) {
-  const [reply] = await runCommands(db, [args]);
-  if (reply instanceof ReplyError) throw reply;
-  return reply;
+async function runCommand(db, args, headers = {}) {
+  const options = { headers: { ...headers, "Upstash-Encoding": "base64" }, body: JSON.stringify(args) };
+  return parseReply(await (await send("POST", "./", { db }, options)).text());
 }
 
 function parseReply(json) {

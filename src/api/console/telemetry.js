@@ -41,7 +41,7 @@ async function pollTelemetry(options) {
     samplesOf.set(name, merged(samplesOf.get(name) ?? [], samples, ({ ts }) => ts));
   }
   events = merged(events, body.events, JSON.stringify).slice(-EVENTS_MAX);
-  showCharts();
+  showCharts({ isCurrent: true });
   showEvents();
   showBusiest(nodes);
 }
@@ -67,7 +67,9 @@ function showEvents() {
   show(byId("events"), events.toReversed().map(row));
 }
 
-function showCharts() {
+function showCharts({ isCurrent }) {
+  if (!samplesOf.size) return;
+
   // By the clocks of the servers, which the browser's may differ from.
   const end = Math.max(...[...samplesOf.values()].map((samples) => samples.at(-1).ts));
   for (const [name, samples] of samplesOf) {
@@ -77,7 +79,7 @@ function showCharts() {
   }
   const nodes = [...samplesOf].sort(([a], [b]) => a.localeCompare(b));
   const span = Math.max(WINDOW_MS_MIN, ...nodes.map(([, samples]) => end - samples[0].ts));
-  const draw = (...args) => chart({ nodes, end, span }, ...args);
+  const draw = (...args) => chart({ nodes, end, span, isCurrent }, ...args);
   const perSecond = (field) => (sample) => (sample[field] * 1000) / sample.ms;
   const seconds = ({ p99_us: micros }) => (micros === null ? null : Math.max(micros, 1) / 1e6);
   const hasFailures = nodes.some(([, samples]) => samples.some(({ failures }) => failures > 0));
@@ -99,7 +101,7 @@ function chart(view, title, valueOf, scaleOf, format) {
   const scale = scaleOf(values.filter((value) => value !== null));
   const current = view.nodes.map(([name, samples], at) => {
     const last = samples.at(-1);
-    const value = view.end - last.ts <= 2 * last.ms ? valueOf(last) : null;
+    const value = view.isCurrent && view.end - last.ts <= 2 * last.ms ? valueOf(last) : null;
     return element("span", { class: `line-${at}`, title: name }, figure(value, format));
   });
   const lines = view.nodes.map(([, samples], at) =>
@@ -107,7 +109,8 @@ function chart(view, title, valueOf, scaleOf, format) {
   );
   const grid = graphic("path", { class: "grid", d: `M0 .5H${WIDTH}M0 ${HEIGHT / 2}H${WIDTH}` });
   const size = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" };
-  const axis = [`${formatSpan(view.span)} ago`, "now"].map((text) => element("span", {}, text));
+  const ends = view.isCurrent ? [`${formatSpan(view.span)} ago`, "now"] : [view.end - view.span, view.end].map(CLOCK.format);
+  const axis = ends.map((text) => element("span", {}, text));
   return element(
     "figure",
     {},

@@ -30,7 +30,7 @@ pub(crate) fn index_body(role: &str, base: &str, status: &str) -> IndexBody {
     let paths = [status, PATH_METRICS, PATH_DOCS, PATH_OPENAPI];
     let paths = paths.map(|path| format!("{base}{path}")).to_vec();
     let version = program::version().into();
-    IndexBody { name: "SageDB".into(), version, role: role.into(), paths }
+    IndexBody { name: "SageDB".into(), version, role: role.into(), paths, user: None }
 }
 
 pub(crate) async fn health(role: Arc<String>, _: ApiCall) -> Result<Response, Error> {

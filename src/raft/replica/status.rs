@@ -290,6 +290,7 @@ impl Replica {
             quorum,
             pending_write_ms,
             keys: state.client_keys(),
+            has_moving_keys: state.is_hiding(),
             bytes: state.map.bytes(),
             ops_per_sec: self.workload.rate(),
             process: Some(format!("{:016x}", *PROCESS_ID.get())),

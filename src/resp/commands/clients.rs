@@ -323,7 +323,7 @@ impl Client {
     /// Adds the user's rights to filters. Only a user who may call `CLIENT KILL` sees the clients
     /// of other users.
     fn restrict(&self, mut filters: Vec<ClientFilter>) -> Vec<ClientFilter> {
-        if !self.may_call("client|kill") {
+        if self.user().is_some_and(|user| !user.sees_all_clients()) {
             filters.push(ClientFilter::User(self.about().user_name().to_owned().into()));
         }
         filters

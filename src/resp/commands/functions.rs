@@ -88,9 +88,7 @@ impl Client {
 
     /// A function that any node is running, for `FUNCTION STATS`.
     async fn running_function(&self) -> Result<Reply, CommandError> {
-        // As in `SLOWLOG`, the arguments of other users need the rights for `MONITOR`.
-        let restricted =
-            self.user().filter(|user| !user.reads_all_keys() || !self.may_call("monitor"));
+        let restricted = self.user().filter(|user| !user.sees_all_commands());
         let viewer = restricted.map(|user| user.name.clone());
         let own = describe_running_function(viewer.as_deref());
         if !own.is_nil() {

@@ -85,6 +85,12 @@ impl ApiOperation {
         ![PATH_HEALTH, PATH_READY, PATH_RPC].contains(&self.path)
     }
 
+    /// Whether browsers get a static page instead, which needs no user.
+    #[inline]
+    pub fn has_page(&self) -> bool {
+        matches!(self.responses, [(_, _, Content::JsonOrPage(_), _)])
+    }
+
     /// Whether the operation only shows the state of the process, and so must work without a
     /// quorum.
     #[inline]
@@ -151,7 +157,8 @@ pub const INDEX: ApiOperation = ApiOperation {
 pub const CONSOLE: ApiOperation = ApiOperation {
     summary: "Open the console",
     description: "Clients that prefer `text/html` to JSON, as browsers do, get a web page that \
-                  shows the cluster and its data. Others learn what this process is.",
+                  shows the cluster and its data. It needs no credentials, and asks for them. \
+                  Others learn what this process is.",
     responses: &[(
         200,
         "the console, or the process and paths that show more",

@@ -451,6 +451,20 @@ pub struct IndexBody {
     pub role: String,
     /// Paths that show more.
     pub paths: Vec<String>,
+    /// At a coordinator: the user of the request, unless that is anonymous and has all rights.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<SenderBody>,
+}
+
+/// The user who has sent a request.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct SenderBody {
+    /// The user's name.
+    pub name: String,
+    /// Whether the slow log shows this user the commands of others.
+    pub sees_all_commands: bool,
+    /// Whether `CLIENT LIST` shows this user the clients of others.
+    pub sees_all_clients: bool,
 }
 
 /// Body of `GET /health`.

@@ -151,6 +151,9 @@ pub struct ReplicaStatus {
     pub pending_write_ms: u64,
     /// The number of keys.
     pub keys: u64,
+    /// Whether those include copies of keys that another shard serves, because of a move.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_moving_keys: bool,
     /// The length of all keys and values, in bytes.
     pub bytes: u64,
     /// The operations of clients that it has recently served per second.

@@ -75,7 +75,7 @@ pub enum ClusterEventKind {
     Start,
     /// A shard has a new leader.
     Leader,
-    /// A shard has other members.
+    /// A shard has other members, or the ring has other shards.
     Members,
     /// A cluster setting has changed.
     Settings,

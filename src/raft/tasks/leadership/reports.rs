@@ -1,12 +1,14 @@
-//! Reports changes of leader and of members, and outages: in the log, the metrics and the
-//! telemetry.
+//! Reports changes of the leader, the members and the ring, and outages: in the log, the metrics
+//! and the telemetry.
+
+use std::sync::Arc;
 
 use sagedb_base::logs::outage::{Notice, Outage};
 use sagedb_base::small::SmallMap;
 use sagedb_types::host;
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::ids::{NodeId, Term, Vote};
-use sagedb_types::ring::topology::Member;
+use sagedb_types::ring::topology::{Claim, Member};
 use sagedb_types::url::node_of;
 
 use crate::raft::leadership::events::{LeaderEnd, Reason};
@@ -22,6 +24,8 @@ pub(super) struct Reports {
     stood_in: Term,
     /// Each member's URL, and whether it votes.
     members: SmallMap<NodeId, (String, bool)>,
+    /// The last claim of the group, with the ring.
+    claim: Option<Arc<Claim>>,
     outage: Outage,
 }
 
@@ -33,6 +37,7 @@ impl Reports {
             leader: None,
             stood_in,
             members: SmallMap::new(),
+            claim: None,
             outage: Outage::default(),
         }
     }
@@ -93,6 +98,7 @@ impl Reports {
             self.replica.counters.elections.inc();
         }
         self.observe_members();
+        self.observe_ring();
 
         // A group that is still forming logs its own progress.
         if self.replica.group.formation.lock().is_voter && !health.me.pong.stopping {
@@ -126,6 +132,26 @@ impl Reports {
         for (node, (url, _)) in &old {
             if !self.members.contains_key(node) {
                 record(url, "has left");
+            }
+        }
+    }
+
+    fn observe_ring(&mut self) {
+        let replica = &self.replica;
+        let Some(new) = replica.state.read(|state| state.claim.clone()) else { return };
+        let Some(old) = self.claim.replace(Arc::clone(&new)) else { return };
+
+        // One report for the ring is enough.
+        let (old, new) = (&old.topology, &new.topology);
+        if old.epoch == new.epoch || Some(new.home) != replica.group.id() || !replica.group.leads()
+        {
+            return;
+        }
+
+        for (with, without, change) in [(new, old, "joined"), (old, new, "left")] {
+            for group in with.groups.iter().filter(|group| without.group(group.id).is_none()) {
+                let text = format!("Shard {} has {change} the ring.", group.name);
+                replica.options.telemetry.record(ClusterEventKind::Members, text);
             }
         }
     }

@@ -14,7 +14,7 @@ const ENTER: char = '\u{e007}';
 const UP: char = '\u{e013}';
 
 /// Opens a key of database 2.
-async fn open_key(browser: &Browser, url: &str, name: &str) {
+pub(super) async fn open_key(browser: &Browser, url: &str, name: &str) {
     browser.open(&format!("{url}/#/data?db=2&prefix={name}")).await;
     browser.until_shows("#keys", name).await;
     browser.click("#keys a").await;
@@ -22,11 +22,11 @@ async fn open_key(browser: &Browser, url: &str, name: &str) {
 }
 
 /// Opens the form for the row with this number, from 1.
-async fn edit(browser: &Browser, row: usize) {
+pub(super) async fn edit(browser: &Browser, row: usize) {
     browser.click(&format!("#rows tr:nth-child({row}) button")).await;
 }
 
-async fn save(browser: &Browser, value: &str) {
+pub(super) async fn save(browser: &Browser, value: &str) {
     browser.enter("#element-value", value).await;
     browser.click("#element-save").await;
 }
@@ -115,7 +115,7 @@ async fn an_element_of_each_type_is_edited_added_and_deleted_but_never_overwritt
     browser.until_shows("#rows", "\\xff read-only\n1 <b>text</b> Edit").await;
 }
 
-async fn run(browser: &Browser, line: &str, reply: &str) {
+pub(super) async fn run(browser: &Browser, line: &str, reply: &str) {
     browser.enter("#command", &format!("{line}{ENTER}")).await;
     browser.until_shows("#transcript li:last-child", reply).await;
 }

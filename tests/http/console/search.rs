@@ -54,8 +54,8 @@ async fn the_console_lists_the_indexes_that_the_user_may_read() {
     let mut client = connect(&node.url);
     assert_eq!(client.call("ACL SETUSER ann on >pass ~product:* ~article:* +@read"), "OK");
 
-    browser.log_in("ann", "pass").await;
     browser.open(&format!("{}/#/query", node.url)).await;
+    browser.sign_in("ann", "pass").await;
     let list = browser.until_shows("#indexes", "iB 100% 1").await;
     assert!(list.contains("JSON 30") && list.contains("articles"), "{list}");
     assert!(!list.contains("customers"), "{list}");
@@ -80,6 +80,7 @@ async fn the_console_lists_the_indexes_that_the_user_may_read() {
     // Without the right to list indexes, the user can still search one by its name.
     assert_eq!(client.call("ACL SETUSER ann -ft._list"), "OK");
     browser.open(&node.url).await;
+    browser.sign_in("ann", "pass").await;
     browser.click("#to-query").await;
     browser.until_shows("#indexes-state", "can't be listed").await;
     for (index, result) in

@@ -1,5 +1,13 @@
 //! The console, in a real browser.
 
+mod actions;
+mod collections;
+mod commands;
+mod failures;
+mod health;
+mod search;
+mod sign_in;
+
 use std::sync::Arc;
 
 use rustix::process::Signal;
@@ -130,6 +138,8 @@ async fn a_concurrent_change_is_never_overwritten_unseen() {
     world.http.put(url, "k", "again").await.expect(200);
     browser.click("#delete").await;
     browser.click("#yes").await;
+    browser.until_shows("#question", "Delete it anyway?").await;
+    browser.click("#no").await;
     browser.until_shows("#editor-state", "Nothing was done").await;
     browser.until_has("#value", "again").await;
 
