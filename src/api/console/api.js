@@ -44,8 +44,11 @@ async function send(method, path, query, options = {}) {
   }
 }
 
-/** Sends a request once. Fails unless the status is 2xx or in `accept`. `timeout` is in milliseconds. */
-async function sendAs(login, method, path, query, { accept = [], timeout = 0, ...options }) {
+/**
+ * Sends a request once. Fails unless the status is 2xx, or the server's own and in `accept`.
+ * `timeout` is in milliseconds.
+ */
+async function sendAs(login, method, path, query, { accept = [], timeout = 0, isStream = false, ...options }) {
   // The document's own URL may have credentials, which `fetch` would refuse.
   const url = new URL(`${path}?${new URLSearchParams(query)}`, location.origin + location.pathname);
   const headers = { ...options.headers, ...loginHeaders(login) };
@@ -53,10 +56,14 @@ async function sendAs(login, method, path, query, { accept = [], timeout = 0, ..
   let response;
   try {
     response = await fetch(url, { method, ...options, headers, signal, cache: "no-store" });
+    // A body that breaks off is no response, either.
+    if (!isStream) await response.clone().arrayBuffer();
   } catch {
     throw RequestError.silence(signal?.aborted ? "timeout" : undefined);
   }
-  if (!response.ok && !accept.includes(response.status)) throw await RequestError.of(response);
+  // A proxy that has no server may answer 404, too.
+  const isAccepted = accept.includes(response.status) && (response.status !== 404 || response.headers.has("x-sage-index"));
+  if (!response.ok && !isAccepted) throw await RequestError.of(response);
 
   const date = Date.parse(response.headers.get("date"));
   if (date) clockAhead = date - Date.now();

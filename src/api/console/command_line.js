@@ -10,7 +10,7 @@ const REPLY_CHARS_MAX = 100_000;
 
 /** The commands that may have a password among their arguments. */
 const HAS_PASSWORD = /^(auth|hello|migrate|sentinel|acl setuser|config set)\b/i;
-const SELECT = /^select\s+(\d|1[0-5])$/i;
+const SELECT = /^select\s+(["']?)(\d|1[0-5])\1$/i;
 /** The commands that delete much, as patterns for their line, and what to ask first. */
 const QUESTIONS = [
   [/^flushall\b/, () => "Delete all keys of all databases?"],
@@ -88,8 +88,8 @@ function formatString(bytes) {
   return `"${readable(Array.from(bytes.slice(0, REPLY_CHARS_MAX), letter).join(""))}"`;
 }
 
-/** Executes a line in a database, and shows it with its reply. */
-async function runLine(db, text) {
+/** Executes a line in a database, and shows it with its reply. Returns whether it has succeeded. */
+async function runLine(db, text, isSkipped) {
   const output = element("pre", { class: "late" }, "…");
   const echo = element("p", {}, element("span", { class: "quiet" }, `db${db}> `));
   byId("transcript").append(element("li", {}, echo, output));
@@ -99,6 +99,7 @@ async function runLine(db, text) {
   let reply;
   try {
     args = splitLine(text);
+    if (isSkipped) throw new Error("not executed, because an earlier line has failed");
     reply = SELECT.test(text) ? new TextEncoder().encode("OK") : await replyTo(db, args);
   } catch (error) {
     reply = new Error(`${error.message}${error.isInDoubt ? "; the command may have been executed" : ""}`);
@@ -114,6 +115,7 @@ async function runLine(db, text) {
   output.textContent = shown.length > REPLY_CHARS_MAX ? `${shown.slice(0, REPLY_CHARS_MAX)}… (cut)` : shown;
   byId("transcript").scrollTop = byId("transcript").scrollHeight;
   if (!byId("data").hidden) reloadData();
+  return !(reply instanceof Error);
 }
 
 /** Whether the server has executed a command, or has documented it. */
@@ -142,13 +144,18 @@ async function askAtLine(question, action) {
   return isWanted;
 }
 
-/** Executes a line after the earlier ones. */
-function submitLine(text) {
-  // A line acts on the database that is shown now, even if it must wait for earlier ones.
-  const db = Number(byId("command-database").value);
-  const selected = text.match(SELECT)?.[1];
-  if (selected) selectDatabase(selected);
-  if (text) running = running.then(() => runLine(db, text));
+/** Executes lines after the earlier ones. A line may rely on those before it, so an error ends them. */
+function submitLines(lines) {
+  let hasFailed = false;
+  for (const text of lines) {
+    // A line acts on the database that is shown now, even if it must wait for earlier ones.
+    const db = Number(byId("command-database").value);
+    const selected = text.match(SELECT)?.[2];
+    if (selected) selectDatabase(selected);
+    running = running.then(async () => {
+      hasFailed = !(await runLine(db, text, hasFailed));
+    });
+  }
 }
 
 /** The field would join pasted lines to one command. So they run one by one, if the user agrees. */
@@ -161,11 +168,13 @@ async function pasteLines(event) {
   event.preventDefault();
   if (!(await askAtLine(`Run these ${lines.length} commands, one by one?\n\n${lines.join("\n")}`, "Run"))) return;
   line.value = "";
-  lines.forEach(submitLine);
+  submitLines(lines);
 }
 
 function remember(text) {
   if (earlier.lines.at(-1) !== text) earlier.lines = [...earlier.lines, text].slice(-HISTORY_MAX);
+  // A reload signs a user out, and the next one must not see these lines.
+  if (session.login) return;
   try {
     sessionStorage.setItem("commands", JSON.stringify(earlier.lines));
   } catch {
@@ -240,7 +249,7 @@ byId("command-form").addEventListener("submit", (event) => {
   line.value = "";
   earlier.at = 0;
   showSuggestions();
-  submitLine(text);
+  if (text) submitLines([text]);
 });
 line.addEventListener("paste", pasteLines);
 line.addEventListener("drop", pasteLines);

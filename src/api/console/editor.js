@@ -70,6 +70,7 @@ async function reloadValue() {
   if (!isUntouched()) return;
   load(value ?? noValue());
   if (!value) say("This key has no value.");
+  if (value?.isStale) say(STALE, "error");
   await collection?.shown;
 }
 
@@ -282,8 +283,9 @@ function saved(key, value, shown) {
 async function showConflict(key, mine) {
   theirs = await readValue(key);
   conflictKey = key;
-  if (theirs?.type === mine.type && theirs.text === mine.text) {
-    // Both have written the same, or the response to an earlier attempt was lost.
+  if (theirs?.type === mine.type && theirs.text === mine.text && !byId("ttl").value.trim()) {
+    // Both have written the same, or the response to an earlier attempt was lost. Neither tells
+    // whether a time to live that was typed is in effect.
     saved(key, theirs, field.value);
     return;
   }

@@ -58,6 +58,9 @@ let edited = null;
 
 /** Opens the form for the cells of a row of the table, or for a new element. */
 function openElement(cells) {
+  // The reply to a change belongs to the element that it was sent for.
+  if (byId("element-actions").disabled) return say("The last change has no reply yet.", "late");
+
   const { value, rows } = collection;
   const [name, old] = value.type === "set" ? ["", cells?.[0]] : [cells?.[0] ?? "", cells?.[1]];
   const equal = rows.filter((row) => row.cells[1] === old).map(({ rank }) => rank);
@@ -125,12 +128,17 @@ async function changeElement(request) {
   showElementForm("Save");
 
   if (outcome === 0n) throw new Error("nothing was done, because that exists already");
-  if (outcome === 1n) byId("element").close();
-  await reloadValue();
-  if (outcome === -1n) return showElementConflict(change);
+  if (outcome === -1n) return reloadValue().then(() => showElementConflict(change));
 
-  if (change === "add" && collection) await showAdded(shownAs);
-  say(change === "remove" ? "Deleted." : "Saved.");
+  byId("element").close();
+  const done = change === "remove" ? "Deleted" : "Saved";
+  try {
+    await reloadValue();
+    if (change === "add" && collection) await showAdded(shownAs);
+  } catch (error) {
+    throw new Error(`${done}, but the table is out of date: ${error.message}`);
+  }
+  say(`${done}.`);
   return loadKeys();
 }
 
@@ -165,6 +173,8 @@ async function submitElement(change) {
     // The error of a script ends with its position.
     const message = sentence(error.message.replace(/^ERR | script: .*/g, ""));
     byId("element-state").textContent = message;
+    // The user may have closed the form meanwhile, but only the form can try again safely.
+    if (edited.inDoubt && !session.needed) byId("element").showModal();
     if (!byId("element").open) say(message, "error");
   }
   byId("element-actions").disabled = false;

@@ -6,12 +6,13 @@
 /**
  * - `unreachable`: no coordinator has answered, or a proxy has in its place.
  * - `unavailable`: the cluster can't serve the request now, and has not executed it.
+ * - `busy`: this coordinator has too many requests, and has not executed this one.
  * - `unknown`: the cluster can't tell whether it has executed the request.
  * - `unauthorized`: the user must sign in.
  * - `forbidden`: the user lacks a right, so trying again is useless.
  * - `refused`: the request itself is at fault.
  *
- * @typedef {"unreachable" | "unavailable" | "unknown" | "unauthorized" | "forbidden" | "refused"} FailureKind
+ * @typedef {"unreachable" | "unavailable" | "busy" | "unknown" | "unauthorized" | "forbidden" | "refused"} FailureKind
  */
 
 /** @type {Record<number, FailureKind>} */
@@ -22,6 +23,9 @@ const FAILURE_KINDS = {
   503: "unavailable",
   504: "unknown",
 };
+
+/** A proxy that has no server, waits too long for one, or limits the rate of requests. */
+const TRANSIENT_AT_PROXY = [404, 408, 429];
 
 class RequestError extends Error {
   /**
@@ -53,11 +57,13 @@ class RequestError extends Error {
   static async of(response) {
     const body = await response.json().catch(() => null);
     if (typeof body?.code === "string" && typeof body.error === "string") {
-      return new RequestError(FAILURE_KINDS[response.status] ?? "refused", body.error, body.code);
+      const kind = body.code === "overloaded" ? "busy" : FAILURE_KINDS[response.status];
+      return new RequestError(kind ?? "refused", body.error, body.code);
     }
 
     const message = `a proxy has answered with the status ${response.status}, instead of the coordinator`;
-    return new RequestError(response.status >= 500 ? "unreachable" : "refused", message);
+    const isTransient = response.status >= 500 || TRANSIENT_AT_PROXY.includes(response.status);
+    return new RequestError(isTransient ? "unreachable" : "refused", message);
   }
 
   /** Whether a write may have taken effect. */
@@ -67,6 +73,6 @@ class RequestError extends Error {
 
   /** Whether the same request may succeed later. */
   get isTransient() {
-    return this.isInDoubt || this.kind === "unavailable";
+    return this.isInDoubt || this.kind === "unavailable" || this.kind === "busy";
   }
 }

@@ -19,7 +19,7 @@ let isPaused = false;
 
 function showLive(parameters) {
   const prefix = parameters.get("prefix") ?? "";
-  if (watching?.prefix === prefix) return;
+  if (watching?.prefix === prefix && watching.state !== "refused") return;
   if (byId("watch-prefix").value !== prefix) byId("watch-prefix").value = prefix;
   watching?.stop();
   changes = [];

@@ -19,8 +19,11 @@ const session = {
    * @type {PromiseWithResolvers<void> | null}
    */
   needed: null,
+  /** Whether the form has taken the place of the dialog in which an element is edited. */
+  hidesElement: false,
 };
 
+const elementDialog = /** @type {HTMLDialogElement} */ (byId("element"));
 const loginForm = /** @type {HTMLFormElement} */ (byId("login"));
 const loginName = /** @type {HTMLInputElement} */ (byId("login-name"));
 const loginToken = /** @type {HTMLInputElement} */ (byId("login-token"));
@@ -63,11 +66,13 @@ function requireLogin(refused) {
 
 /** @param {string} message */
 function showLoginForm(message) {
+  session.hidesElement ||= elementDialog.open;
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   setVisible("views", false);
   setVisible("offline", false);
   setVisible("login", true);
   setVisible("sign-in", false);
+  setVisible("to-docs", false);
   setVisible("login-cancel", !session.needed);
   show(byId("login-state"), message);
 
@@ -80,13 +85,18 @@ function closeLoginForm() {
   loginToken.value = "";
   setVisible("login", false);
   setVisible("views", true);
+  if (session.hidesElement) elementDialog.showModal();
+  session.hidesElement = false;
   showAccount();
 }
 
 function showAccount() {
   show(byId("user"), session.login ? `Signed in as ${session.login.name}` : "");
   setVisible("sign-out", session.login !== null);
-  setVisible("sign-in", session.login === null && loginForm.hidden === true);
+  const isAnonymous = session.login === null && loginForm.hidden === true;
+  setVisible("sign-in", isAnonymous);
+  // A link sends no token. So the browser would ask for one, and keep it after the user signs out.
+  setVisible("to-docs", isAnonymous);
 }
 
 /**

@@ -34,7 +34,7 @@ function watchKeys(prefix, { onChange, onGap, onState }) {
     await session.needed?.promise;
     let timer = setTimeout(() => silent.abort(), SILENCE_MS_MAX);
 
-    const response = await send("GET", "watch", { prefix, since }, { signal });
+    const response = await send("GET", "watch", { prefix, since }, { signal, isStream: true });
     onState("open", null);
     for await (const { id, event, data } of serverEvents(response)) {
       if (signal.aborted) return;

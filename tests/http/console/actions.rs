@@ -73,6 +73,11 @@ async fn pasted_lines_are_separate_commands_and_a_drop_of_documents_asks_first()
     browser.until_shows("#transcript li:last-child", "kept").await;
     assert_eq!(client.call("MGET old keep"), "[nil kept]");
 
+    browser.run(paste, json!(["MULTI\nDEL keep\nDISCARD"])).await;
+    browser.click("#yes").await;
+    browser.until_shows("#transcript li:nth-child(5)", "not executed").await;
+    assert_eq!(client.call("GET keep"), "kept");
+
     client.call("HSET doc:1 color red");
     assert_eq!(client.call("FT.CREATE docs PREFIX 1 doc: SCHEMA color TAG"), "OK");
     for line in ["ft.dropindex docs dd", "FT.DROP docs"] {
