@@ -74,9 +74,8 @@ async fn a_user_signs_in_outlasts_a_rotated_token_and_signs_out() {
     browser.click("#sign-out").await;
     browser.until_shows("#login", "Sign in").await;
     browser.screenshot("sign-in-phone").await;
-    let left =
-        browser.run("return document.body.textContent + sessionStorage.length", json!([])).await;
-    assert!(left.as_str().is_some_and(|left| !left.contains("edited") && left.ends_with('0')));
+    let left = "return [byId('views').textContent.includes('edited'), sessionStorage.length]";
+    assert_eq!(browser.run(left, json!([])).await, json!([false, 0]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +101,7 @@ async fn a_user_is_told_what_it_may_not_see() {
     let mut world = World::new();
     let browser = Browser::start(&mut world).await;
     let dev = dev(&mut world, 1).await;
-    let rules = "ACL SETUSER ann on >pass ~own:* +@read +slowlog|get +client|list +client|id";
+    let rules = "ACL SETUSER ann on >pass ~own:* +@read +subscribe +slowlog|get +client|list +client|id";
     assert_eq!(connect(&dev.url).call(rules), "OK");
 
     // A cluster without a password ignores an unknown user.
