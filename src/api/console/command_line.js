@@ -125,7 +125,11 @@ function isKnown(args, reply) {
 }
 
 async function replyTo(db, args) {
-  if (args[0].toLowerCase() === "multi") throw new Error("each line executes on its own; for a transaction, use EVAL");
+  const name = args[0].toLowerCase();
+  if (name === "select") throw new Error(`SELECT needs a database from 0 to ${DATABASES - 1}`);
+  if (["multi", "exec", "discard", "watch"].includes(name)) {
+    throw new Error("each line executes on its own; for a transaction, use EVAL");
+  }
 
   const question = QUESTIONS.find(([pattern]) => pattern.test(args.join(" ").toLowerCase()))?.[1];
   if (question && !(await askAtLine(`${question(db, args[1])} This can't be undone.`, "Delete"))) {

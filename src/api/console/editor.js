@@ -163,7 +163,7 @@ function showFacts() {
   byId("new-fields").hidden = exists;
   byId("new-key").required = !exists;
   byId("delete").hidden = !exists;
-  byId("ttl").placeholder = `${expires ? "unchanged" : "none"}, or 30s, 5m, 2h, 7d`;
+  byId("ttl").placeholder = `${expires ? "unchanged, or none," : "none, or"} 30s, 5m, 2h, 7d`;
   show(
     byId("facts"),
     exists

@@ -189,7 +189,9 @@ byId("element").addEventListener("close", () => {
 });
 byId("add-element").addEventListener("click", () => openElement());
 byId("element-cancel").addEventListener("click", () => byId("element").close());
-byId("element-remove").addEventListener("click", () => submitElement("remove"));
+byId("element-remove").addEventListener("click", async () => {
+  if (await confirmed("Delete this element? This can't be undone.", "Delete")) submitElement("remove");
+});
 byId("element-form").addEventListener("submit", (event) => {
   event.preventDefault();
   submitElement(edited.old === undefined ? "add" : "save");

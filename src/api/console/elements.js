@@ -85,7 +85,7 @@ function showElements() {
 
   const [first, last] = [rows[0], rows.at(-1)].map((row) => EXACT.format((row?.rank ?? -1) + 1));
   const searched = `${EXACT.format(starts.at(-1) + 1)} to ${EXACT.format(end ?? count)}`;
-  const state = isFiltered ? `${EXACT.format(rows.length)} found in ${searched}` : `${first} to ${last}`;
+  const state = isFiltered ? `${EXACT.format(rows.length)} found in items ${searched}` : `${first} to ${last}`;
   show(byId("rows-state"), `${state} of ${EXACT.format(count)}`);
 
   byId("first").disabled = byId("previous").disabled = starts.length === 1;

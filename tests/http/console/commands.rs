@@ -103,6 +103,7 @@ async fn an_element_of_each_type_is_edited_added_and_deleted_but_never_overwritt
         }
         edit(&browser, 1).await;
         browser.click("#element-remove").await;
+        browser.click("#yes").await;
         browser.until_shows("#editor-state", "Deleted").await;
         assert_eq!(client.call(read), deleted);
     }
