@@ -52,7 +52,6 @@ impl OnceClient {
         body: &[Vec<String>],
     ) -> Result<Vec<Value>, Outcome> {
         let request = self.client.http.post(format!("{}{PATH_MULTI_EXEC}", server.url));
-        let request = request.query(&[("timeout", &self.client.timeout)]);
         let broken = |error: reqwest::Error| match format!("{error:?}") {
             reason if error.is_connect() => Outcome::Failed(reason),
             reason => Outcome::Unknown(reason),
