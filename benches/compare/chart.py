@@ -1,4 +1,4 @@
-"""Draws the chart of the README from the results of `compare apps`. Needs matplotlib.
+"""Draws docs/benchmark.svg from the results of `compare apps`. Needs matplotlib.
 
 Usage: chart.py docs/benchmark.json docs/benchmark.svg
 """

@@ -45,7 +45,10 @@ impl Launch {
                 command.env_remove(&name);
             }
         }
-        command.env("SAGE_VERIFY", "1");
+        // `benches/compare` shares this file, and must measure servers without the slow checks.
+        if cfg!(test) {
+            command.env("SAGE_VERIFY", "1");
+        }
         command.envs(server_threads().map(|threads| ("SAGE_THREADS", threads)));
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
         command.args(&self.args).current_dir(&self.directory).stdin(Stdio::null());
