@@ -101,7 +101,8 @@ async fn a_user_is_told_what_it_may_not_see() {
     let mut world = World::new();
     let browser = Browser::start(&mut world).await;
     let dev = dev(&mut world, 1).await;
-    let rules = "ACL SETUSER ann on >pass ~own:* +@read +subscribe +slowlog|get +client|list +client|id";
+    let rules =
+        "ACL SETUSER ann on >pass ~own:* +@read +subscribe +slowlog|get +client|list +client|id";
     assert_eq!(connect(&dev.url).call(rules), "OK");
 
     // A cluster without a password ignores an unknown user.
