@@ -40,6 +40,8 @@ use sagedb_types::http::{CertificateKind, CertificateStatus};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 use tokio_rustls::{Accept, TlsAcceptor, TlsConnector};
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::Decode;
 
 pub use rustls::ClientConfig;
 pub use sagedb_client::tls::{TlsError, certificates, explain, trusting};
@@ -326,9 +328,9 @@ impl Credentials {
         // Other processes check the certificate in the same way.
         let now = UnixTime::now();
         client_verifier.verify_client_cert(&chain[0], &chain[1..], now).map_err(failed)?;
-        let own_expiry = first_to_expire(chain, &trusted, &*client_verifier, now);
+        let own_expiry = first_to_expire(chain, &trusted, now);
 
-        let read = |(cert, key): &(PathBuf, PathBuf)| read_public(cert, key, &*client_verifier);
+        let read = |(cert, key): &(PathBuf, PathBuf)| read_public(cert, key);
         let (public, public_expiry) = files.public.as_ref().map(read).transpose()?.unzip();
         let public_expiry = public_expiry.flatten().map(|time| (CertificateKind::Public, time));
         let expiries = own_expiry.into_iter().chain(public_expiry);
@@ -377,14 +379,10 @@ fn certified_key(cert: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
 }
 
 /// Reads and checks the public certificate. Also returns when the first one of its chain expires.
-fn read_public(
-    cert: &Path,
-    key: &Path,
-    verifier: &dyn ClientCertVerifier,
-) -> Result<(Arc<CertifiedKey>, Option<UnixTime>), TlsError> {
+fn read_public(cert: &Path, key: &Path) -> Result<(Arc<CertifiedKey>, Option<UnixTime>), TlsError> {
     let public = certified_key(cert, key)?;
     let chain = public_chain(&public.cert).map_err(|reason| TlsError::new(cert, reason))?;
-    let expires = chain.into_iter().filter_map(|cert| not_after(cert, verifier)).min();
+    let expires = chain.into_iter().filter_map(not_after).min();
     Ok((Arc::new(public), expires))
 }
 
@@ -470,14 +468,13 @@ fn client_verifier(
 fn first_to_expire(
     chain: &[CertificateDer<'static>],
     trusted: &[CertificateDer<'static>],
-    verifier: &dyn ClientCertVerifier,
     now: UnixTime,
 ) -> Option<(CertificateKind, UnixTime)> {
     let (own, intermediates) = chain.split_first()?;
     let intermediates = intermediates.iter().map(|cert| (CertificateKind::Intermediate, cert));
     let authorities = trusted.iter().map(|cert| (CertificateKind::Authority, cert));
     let all = [(CertificateKind::Server, own)].into_iter().chain(intermediates).chain(authorities);
-    let mut all: Vec<_> = all.map(|(kind, cert)| (not_after(cert, verifier), kind, cert)).collect();
+    let mut all: Vec<_> = all.map(|(kind, cert)| (not_after(cert), kind, cert)).collect();
     all.sort_by_key(|(expires, ..)| expires.map_or(u64::MAX, |time| time.as_secs()));
 
     let is_needed = |expired: usize| {
@@ -496,13 +493,9 @@ fn first_to_expire(
     Some((kind, expires?))
 }
 
-/// When a certificate expires. rustls reveals this only in the error of a check at a later time.
-fn not_after(cert: &CertificateDer<'_>, verifier: &dyn ClientCertVerifier) -> Option<UnixTime> {
-    match verifier.verify_client_cert(cert, &[], UnixTime::since_unix_epoch(Duration::MAX)) {
-        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
-            not_after,
-            ..
-        })) => Some(not_after),
-        _ => None,
-    }
+/// When a certificate expires.
+fn not_after(cert: &CertificateDer<'_>) -> Option<UnixTime> {
+    let cert = CertificateInner::<Raw>::from_der(cert).ok()?;
+    let expires = cert.tbs_certificate().validity().not_after;
+    Some(UnixTime::since_unix_epoch(expires.to_unix_duration()))
 }
