@@ -381,25 +381,29 @@ fn openraft_is_a_stable_release_and_no_dependency_is_patched() {
     assert!(!read("Cargo.toml").contains("[patch"));
 }
 
-/// Every promise in the tables of `docs/contract.md` names at least one test that exists.
+/// Every promise in `tests/contract.txt` names at least one test, and all of its tests exist.
 #[test]
 fn every_promise_has_a_test() {
-    let contract = read("docs/contract.md");
-    let rows = contract.lines().filter(|line| line.starts_with("| "));
-    let rows: Vec<&str> = rows.filter(|row| !row.starts_with("| sentence |")).collect();
+    let contract = read("tests/contract.txt");
+    let promises = promises(&contract);
+    assert!(promises.len() > 50, "only {} promises", promises.len());
+
     let code: String = ["src", "crates", "tests"].iter().flat_map(sources).map(read).collect();
     let tests = tests(&code);
-    let faults: Vec<String> = rows.iter().filter_map(|row| row_fault(row, &tests)).collect();
-    assert!(rows.len() > 50, "only {} promises", rows.len());
+    let faults: Vec<String> = promises.iter().filter_map(|promise| promise.fault(&tests)).collect();
     assert!(faults.is_empty(), "\n{}", faults.join("\n"));
 }
 
 /// The README's test command checks the README's promises.
 #[test]
 fn the_promises_of_the_readme_have_quick_tests() {
-    let contract = read("docs/contract.md");
-    let section = contract.split("\n## ").find(|section| section.starts_with("The README\n"));
-    let section = section.expect("the contract has the README's promises");
+    let contract = read("tests/contract.txt");
+    let quick: HashSet<&str> = promises(&contract)
+        .into_iter()
+        .filter(|promise| promise.section == "The README")
+        .flat_map(|promise| promise.tests)
+        .collect();
+    assert!(!quick.is_empty(), "the contract lacks the README's promises");
 
     let code: String = ["src", "crates", "tests"].iter().flat_map(sources).map(read).collect();
     let mut is_ignored = false;
@@ -409,7 +413,7 @@ fn the_promises_of_the_readme_have_quick_tests() {
             // The line is a function, or only its name in a macro's list.
             let rest = line.split_once("fn ").map_or(line, |(_, rest)| rest);
             let name = rest.split(['(', ',']).next().unwrap_or_default();
-            assert!(!section.contains(&format!("`{name}`")), "{name} is ignored");
+            assert!(!quick.contains(name), "{name} is ignored");
             is_ignored = false;
         }
     }
@@ -421,23 +425,53 @@ fn a_promise_without_a_test_is_found() {
                 #[tokio::test(start_paused = true)]\nasync fn another_test() {}\n\
                 part::of_the_suite(subject).await;";
     let tests = tests(code);
-    for valid in ["| so | `a_test` |", "| `so` | words, `another_test`, `of_the_suite` |"] {
-        assert_eq!(row_fault(valid, &tests), None);
-    }
-    for bad in ["| so | |", "| `a_test` | words |", "| so | `a_test`, `no_test` |", "| so |"] {
-        assert!(row_fault(bad, &tests).is_some(), "{bad}");
+    let count_faults = |contract: &str| {
+        promises(contract).iter().filter_map(|promise| promise.fault(&tests)).count()
+    };
+
+    let valid = "# Comment\n\n[Part]\n\nSo\n    a_test\nAnd so\n    another_test\n    of_the_suite";
+    assert_eq!(count_faults(valid), 0);
+    for bad in ["So", "So\nAnd so\n    a_test", "So\n    a_test\n    no_test", "a_test"] {
+        assert_eq!(count_faults(bad), 1, "{bad}");
     }
 }
 
-fn row_fault(row: &str, tests: &HashSet<&str>) -> Option<String> {
-    let last = row.trim_end_matches('|').trim_end().rsplit_once(" | ").map(|(_, last)| last);
-    let is_name =
-        |text: &&str| text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
-    let named = last.unwrap_or_default().split('`').skip(1).step_by(2).filter(is_name);
-    let named: Vec<&str> = named.collect();
-    let missing: Vec<_> = named.iter().filter(|name| !tests.contains(**name)).collect();
-    let valid = !named.is_empty() && missing.is_empty();
-    (!valid).then(|| format!("no test, or missing tests {missing:?}, in: {row}"))
+/// A promise in `tests/contract.txt`, with the names of its tests.
+struct Promise<'a> {
+    section: &'a str,
+    sentence: &'a str,
+    tests: Vec<&'a str>,
+}
+
+impl Promise<'_> {
+    fn fault(&self, existing: &HashSet<&str>) -> Option<String> {
+        if self.tests.is_empty() {
+            return Some(format!("no test for: {}", self.sentence));
+        }
+
+        let missing: Vec<_> = self.tests.iter().filter(|name| !existing.contains(**name)).collect();
+        (!missing.is_empty()).then(|| format!("missing tests {missing:?} for: {}", self.sentence))
+    }
+}
+
+/// Parses the contract. A line is a comment, a `[section]`, an indented test, or else a promise.
+fn promises(contract: &str) -> Vec<Promise<'_>> {
+    let mut promises: Vec<Promise<'_>> = Vec::new();
+    let mut section = "";
+    for line in contract.lines() {
+        if line.trim().is_empty() || line.starts_with('#') {
+            continue;
+        }
+
+        if line.starts_with('[') {
+            section = line.trim_matches(['[', ']']);
+        } else if line.starts_with(' ') {
+            promises.last_mut().expect("a test follows its promise").tests.push(line.trim());
+        } else {
+            promises.push(Promise { section, sentence: line, tests: Vec::new() });
+        }
+    }
+    promises
 }
 
 /// The names of all tests, and of the functions that the suite over HTTP calls.
