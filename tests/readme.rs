@@ -10,14 +10,8 @@ use crate::common::world::World;
 
 /// The ports in the README. The test uses others.
 const PORTS: std::ops::Range<u16> = 4000..4200;
-/// Commands that the test skips: they take minutes, and CI has steps for them.
-const SKIPPED: [&str; 4] = [
-    "docker ",
-    // For three machines.
-    "sage node --join m1:4000",
-    "cargo test --release --workspace",
-    "cargo run --release -p jepsen -- test",
-];
+/// The test skips this command: it takes minutes, and CI has a step for it.
+const SKIPPED: &str = "cargo test --release --workspace";
 
 /// Precedes a failover script, in which `kill_leader` stands for `kill -9`. That function fails
 /// unless the process is the leader, and waits until the process has ended.
@@ -79,11 +73,6 @@ async fn output_after_failover(path: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_readme_reads_its_write_after_killing_the_leader() {
-    assert_eq!(output_after_failover("README.md").await.trim_end(), "hello");
-}
-
-#[tokio::test]
 async fn the_guide_reads_its_write_after_killing_the_leader_and_restarts_the_node() {
     let printed = output_after_failover("docs/get-started.md").await;
     assert_eq!(printed.lines().next(), Some("hello"), "{printed}");
@@ -97,12 +86,10 @@ async fn every_command_of_the_readme_works_after_those_before_it() {
     let mut world = World::new();
     let first = world.port();
     let page = fs::read_to_string("README.md").expect("the README exists");
-    // The failover has its own test.
-    let page = page.replace(failover_section(&page), "");
     let mut servers = Vec::new();
     let mut run = 0;
     for line in commands(&page) {
-        if SKIPPED.iter().any(|skipped| line.starts_with(skipped)) {
+        if line.starts_with(SKIPPED) {
             continue;
         }
         let command = move_ports(&line, first).replace("cargo run --release -- ", "sage ");
