@@ -20,10 +20,10 @@ fn read(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-/// The commands in the README that run this program.
+/// The commands in the manual that run this program.
 fn documented(program: &str) -> String {
-    let readme = read("README.md");
-    let commands = readme.lines().filter(|line| line.starts_with(&format!("{program} ")));
+    let page = fs::read_to_string("docs/monitor.md").expect("the page exists");
+    let commands = page.lines().filter(|line| line.starts_with(&format!("{program} ")));
     let commands = commands.collect::<Vec<_>>().join("\n");
     assert!(!commands.is_empty(), "no command with {program}");
     commands
@@ -86,7 +86,7 @@ fn every_metric_in_rules_and_dashboard_is_documented() {
 }
 
 /// Starts a group of three, a coordinator, and a Prometheus that scrapes them. It is started as in
-/// the README, but scrapes more often and reports a missing leader sooner.
+/// the manual, but scrapes more often and reports a missing leader sooner.
 async fn start(world: &mut World) -> (Group, Node, Node) {
     let red = world.start_group("red", 3, &["--id", "red", "--max-memory", "1GiB"]).await;
     let coordinator = world.start_coordinator([&red]).await;

@@ -10,7 +10,7 @@ use crate::common::node::Node;
 use crate::common::until::until;
 use crate::common::world::{World, redis};
 
-const PAGE: &str = "docs/grow.md";
+const PAGE: &str = "docs/deploy.md";
 const PASSWORD: &str = "opensesame";
 
 /// Starts what the image runs, on the directory `volume`.
@@ -71,7 +71,7 @@ fn url_with(login: &str, node: &Node) -> String {
 async fn the_manual_leads_from_one_container_to_three_nodes() {
     let mut world = World::new();
     let port = world.port();
-    let commands = documented(PAGE, "Grow", port);
+    let commands = documented(PAGE, "From one container to three nodes", port);
     let [export, backup, secret, first, others, additions @ ..] = &commands[..] else {
         panic!("{commands:?}");
     };
