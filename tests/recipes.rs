@@ -1,8 +1,9 @@
 //! The commands on the recipe pages print what the pages show, and the Rust examples work.
 //!
-//! All `sh` blocks of a page run in one shell against a new cluster. The `text` block after each
-//! contains its output, in which `<n>` stands for any number. Without such a block, the commands
-//! print nothing. A `ruby` block is a file, whose name is in its first line.
+//! A recipe is a `##` section with fenced blocks. All its `sh` blocks run in one shell against a
+//! new cluster. The `text` block after each contains its output, in which `<n>` stands for any
+//! number. Without such a block, the commands print nothing. A `ruby` block is a file, whose name
+//! is in its first line.
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,27 +22,28 @@ use crate::common::world::{World, port_of};
 #[path = "../examples/lock.rs"]
 pub(crate) mod lock;
 
-/// All pages. Each has a test below, or in `system/test_recipes.py` if it installs packages.
-const PAGES: [&str; 19] = [
-    "asynq",
-    "backup",
-    "bullmq",
-    "celery",
-    "django",
-    "express",
-    "langgraph",
-    "lock",
-    "rate-limit",
-    "redisson",
-    "redlock",
-    "registry",
-    "semantic-search",
-    "shop",
-    "sidekiq",
-    "spring-boot",
-    "transactions",
-    "undo",
-    "web-page",
+/// The page and the section of each recipe. Each has a test below, or in `system/test_recipes.py`
+/// if it installs packages.
+const RECIPES: [(&str, &str); 19] = [
+    ("frameworks", "Django"),
+    ("frameworks", "Express"),
+    ("frameworks", "Spring Boot"),
+    ("frameworks", "LangGraph"),
+    ("frameworks", "A web page"),
+    ("locks", "A lock with a fencing token"),
+    ("locks", "Redlock"),
+    ("locks", "Redisson"),
+    ("locks", "A rate limit"),
+    ("locks", "A service registry"),
+    ("operations", "A daily backup"),
+    ("operations", "Undo a FLUSHALL"),
+    ("queues", "Celery"),
+    ("queues", "Sidekiq"),
+    ("queues", "BullMQ"),
+    ("queues", "asynq"),
+    ("search", "Semantic search"),
+    ("shop", "A shop with a live view"),
+    ("shop", "Transfers and unique names"),
 ];
 /// The URL of the cluster on the pages.
 const PAGE_URL: &str = "http://127.0.0.1:4000";
@@ -68,36 +70,36 @@ struct Step {
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn the_lock_works_as_documented() {
-    let (_world, _node, client) = follow("lock").await;
+    let (_world, _node, client) = follow("locks", "A lock with a fencing token").await;
     lock::run(&client).await.expect("the example runs");
 }
 
 #[tokio::test]
 async fn a_backup_works_as_documented() {
-    follow("backup").await;
+    follow("operations", "A daily backup").await;
 }
 
 #[tokio::test]
 #[ignore = "needs redis-cli"]
 async fn a_flush_is_undone_as_documented() {
-    follow("undo").await;
+    follow("operations", "Undo a FLUSHALL").await;
 }
 
 #[tokio::test]
 async fn transactions_work_as_documented() {
-    follow("transactions").await;
+    follow("shop", "Transfers and unique names").await;
 }
 
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn the_registry_works_as_documented() {
-    follow("registry").await;
+    follow("locks", "A service registry").await;
 }
 
 #[tokio::test]
 #[ignore = "needs Sidekiq"]
 async fn sidekiq_works_as_documented() {
-    follow("sidekiq").await;
+    follow("queues", "Sidekiq").await;
 }
 
 #[tokio::test]
@@ -108,7 +110,7 @@ async fn a_web_page_works_as_documented() {
     let mut node = world.dev(&["--shards", "1"]);
     world.start(&mut node).await;
     let block = |language| {
-        let mut blocks = blocks(&text_of("web-page")).into_iter();
+        let mut blocks = blocks(&text_of("frameworks", "A web page")).into_iter();
         blocks.find(|block| block.language == language).expect("a block").text
     };
     let port = world.port();
@@ -170,23 +172,35 @@ async fn a_web_page_works_as_documented() {
 }
 
 #[test]
-fn every_page_has_a_test_and_quotes_its_example() {
-    let directory = root().join("docs/recipes");
-    let entries = fs::read_dir(directory).expect("the recipes are there");
-    let names = entries.map(|entry| entry.expect("readable").file_name().into_string());
-    let mut names: Vec<String> = names.map(|name| name.expect("a name of text")).collect();
-    names.sort();
-    let mut expected: Vec<String> = PAGES.iter().map(|page| format!("{page}.md")).collect();
-    expected.insert(0, "README.md".into());
-    assert_eq!(names, expected, "each page needs a test");
+fn every_recipe_has_a_test() {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root().join("docs/recipes")).expect("the recipes are there") {
+        let name = entry.expect("readable").file_name().into_string().expect("a name of text");
+        let page = name.strip_suffix(".md").expect("a page");
+        for section in read_page(page).split("\n## ") {
+            if !blocks(section).is_empty() {
+                let title = section.lines().next().expect("a title");
+                found.push(format!("{page}: {title}"));
+            }
+        }
+    }
 
+    let mut expected = RECIPES.map(|(page, title)| format!("{page}: {title}")).to_vec();
+    expected.sort();
+    found.sort();
+    assert_eq!(found, expected, "each recipe needs a test");
+}
+
+#[test]
+fn the_recipes_quote_their_rust_from_the_example() {
     let lines = |text: &str| text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-    for page in PAGES {
-        let example = format!("examples/{page}.rs");
-        let code = lines(&fs::read_to_string(root().join(&example)).unwrap_or_default());
-        let quoted = blocks(&text_of(page)).into_iter().filter(|block| block.language == "rust");
-        for Block { line, text, .. } in quoted {
-            assert!(code.contains(&lines(&text)), "{page}.md:{line}: not in {example}");
+    let example = "examples/lock.rs";
+    let code = lines(&fs::read_to_string(root().join(example)).expect("the example exists"));
+    for (page, title) in RECIPES {
+        for Block { line, language, text } in blocks(&text_of(page, title)) {
+            if language == "rust" {
+                assert!(code.contains(&lines(&text)), "{page}.md:{line}: not in {example}");
+            }
         }
     }
 }
@@ -213,14 +227,14 @@ fn wrong_output_is_found() {
     assert_eq!(steps(page), [step(2, "echo a\n", "a\n"), step(8, "true\n", "")]);
 }
 
-/// Runs the commands of a page against a new cluster, and returns a client of the cluster.
-async fn follow(page: &str) -> (World, Node, Client) {
+/// Runs the commands of a recipe against a new cluster, and returns a client of the cluster.
+async fn follow(page: &str, title: &str) -> (World, Node, Client) {
     let mut world = World::new();
-    let text = text_of(page);
-    let flags = text.lines().filter_map(|line| line.strip_prefix("sage dev "));
+    let recipe = text_of(page, title);
+    let flags = recipe.lines().filter_map(|line| line.strip_prefix("sage dev "));
     let mut node = world.dev(&flags.flat_map(str::split_whitespace).collect::<Vec<_>>());
     world.start(&mut node).await;
-    // `docs/recipes/README.md` recommends these settings.
+    // "Follow a recipe" in `docs/get-started.md` recommends these settings.
     let curlrc = world.directory().join(".curlrc");
     fs::write(curlrc, "silent\nwrite-out = \"\\n\"\n").expect("the file can be written");
 
@@ -229,13 +243,12 @@ async fn follow(page: &str) -> (World, Node, Client) {
         text.replace(&address(PAGE_URL), &address(&node.url))
             .replace("-p 4000", &format!("-p {}", port_of(&node.url)))
     };
-    for Block { text, .. } in blocks(&text_of(page)).iter().filter(|block| block.language == "ruby")
-    {
+    for Block { text, .. } in blocks(&recipe).iter().filter(|block| block.language == "ruby") {
         let name = text.split_whitespace().nth(1).expect("a comment with the name");
         fs::write(world.directory().join(name), local(text)).expect("the file can be written");
     }
-    let steps = steps(&text_of(page));
-    assert!(!steps.is_empty(), "{page}.md has no commands");
+    let steps = steps(&recipe);
+    assert!(!steps.is_empty(), "{title} in {page}.md has no commands");
     let commands = steps.iter().map(|step| local(&step.commands));
     let commands: Vec<_> = commands.map(|text| format!("echo '{MARK}'\n{text}")).collect();
     let script = format!("exec 2>&1\nset -euo pipefail\n{}", commands.concat());
@@ -250,7 +263,7 @@ async fn follow(page: &str) -> (World, Node, Client) {
             panic!("{place}: {}\n{drift}", step.commands);
         }
     }
-    assert_eq!(ended.code, Some(0), "the last command of {page}.md failed: {ended:?}");
+    assert_eq!(ended.code, Some(0), "the last command of {title} failed: {ended:?}");
     let client = Client::new([&node.url]).expect("a URL");
     (world, node, client)
 }
@@ -287,7 +300,7 @@ fn fits(page: &str, line: &str) -> bool {
     rest.is_empty()
 }
 
-/// The commands of a page with their output.
+/// The commands of a recipe with their output.
 fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut waits = false;
@@ -325,7 +338,22 @@ fn blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-fn text_of(page: &str) -> String {
+/// One section of a page. The lines before it are left empty, so that its lines keep their numbers.
+fn text_of(page: &str, title: &str) -> String {
+    let text = read_page(page);
+    let Some(start) = text.find(&format!("\n## {title}\n")) else {
+        panic!("{page}.md has no section {title}");
+    };
+
+    // `start` is at the line break before the heading.
+    let (before, rest) = text.split_at(start + 1);
+    let section = rest.split_once("\n## ").map_or(rest, |(section, _)| section);
+    let mut padded = "\n".repeat(before.lines().count());
+    padded.push_str(section);
+    padded
+}
+
+fn read_page(page: &str) -> String {
     let path = root().join(format!("docs/recipes/{page}.md"));
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }

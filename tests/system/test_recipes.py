@@ -1,7 +1,7 @@
-"""The recipes that install packages print what their pages show. tests/recipes.rs runs the other pages.
+"""The recipes that install packages print what their pages show. tests/recipes.rs runs the other recipes.
 
-A page has one `sh` block, and its output in a `text` block. A `console` block is not executed. Each
-other block is a file, whose name is in its first line.
+A recipe is a `##` section with one `sh` block, and its output in a `text` block. A `console` block is
+not executed. Each other block is a file, whose name is in its first line.
 """
 
 import json
@@ -19,13 +19,28 @@ from support.programs import JVM_FLAGS, SOURCES
 from support.search import SEARCH_PYTHON, STAND_INS
 
 RECIPE_SECONDS_MAX = 900
-# For each page in Python or JavaScript: the packages that it installs, and their lock file.
+# The page and the section of each recipe.
+RECIPES = {
+    "asynq": ("queues", "asynq"),
+    "bullmq": ("queues", "BullMQ"),
+    "celery": ("queues", "Celery"),
+    "django": ("frameworks", "Django"),
+    "express": ("frameworks", "Express"),
+    "langgraph": ("frameworks", "LangGraph"),
+    "rate-limit": ("locks", "A rate limit"),
+    "redisson": ("locks", "Redisson"),
+    "redlock": ("locks", "Redlock"),
+    "semantic-search": ("search", "Semantic search"),
+    "shop": ("shop", "A shop with a live view"),
+    "spring-boot": ("frameworks", "Spring Boot"),
+}
+# For each recipe in Python or JavaScript: the packages that it installs, and their lock file.
 PACKAGES = SOURCES / "recipes"
 
 
 @pytest.fixture
 def dev(cluster, processes):
-    """Starts `sage dev`, and sets up `sage` and `curl` as docs/recipes/README.md describes."""
+    """Starts `sage dev`, and sets up `sage` and `curl` as docs/get-started.md describes."""
     node = cluster.start_dev()
     (processes.directory / "sage").symlink_to(SAGE)
     (processes.directory / ".curlrc").write_text('silent\nwrite-out = "\\n"\n')
@@ -36,28 +51,28 @@ def dev(cluster, processes):
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("page", ["celery", "django"])
-def test_a_python_recipe_works_as_documented(dev, processes, page):
-    assert packages_of(page) == (PACKAGES / page / "requirements.in").read_text().split()
+@pytest.mark.parametrize("recipe", ["celery", "django"])
+def test_a_python_recipe_works_as_documented(dev, processes, recipe):
+    assert packages_of(recipe) == (PACKAGES / recipe / "requirements.in").read_text().split()
 
-    locked = PACKAGES / page / "requirements.txt"
+    locked = PACKAGES / recipe / "requirements.txt"
     processes.run(sys.executable, "-m", "pip", "install", "--target", "packages", "--requirement", locked)
     processes.env["PYTHONPATH"] = "packages"
 
-    errors = follow(processes, page, {4000: dev.port})
+    errors = follow(processes, recipe, {4000: dev.port})
     assert errors == ""
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("page", ["bullmq", "express", "rate-limit", "redlock"])
-def test_a_javascript_recipe_works_as_documented(dev, processes, page):
-    dependencies = json.loads((PACKAGES / page / "package.json").read_text())["dependencies"]
-    assert packages_of(page) == [f"{name}@{version}" for name, version in dependencies.items()]
+@pytest.mark.parametrize("recipe", ["bullmq", "express", "rate-limit", "redlock"])
+def test_a_javascript_recipe_works_as_documented(dev, processes, recipe):
+    dependencies = json.loads((PACKAGES / recipe / "package.json").read_text())["dependencies"]
+    assert packages_of(recipe) == [f"{name}@{version}" for name, version in dependencies.items()]
 
-    shutil.copytree(PACKAGES / page, processes.directory, dirs_exist_ok=True)
+    shutil.copytree(PACKAGES / recipe, processes.directory, dirs_exist_ok=True)
     processes.run("npm", "ci", "--ignore-scripts", "--no-audit")
 
-    errors = follow(processes, page, {4000: dev.port, 3000: free_ports()})
+    errors = follow(processes, recipe, {4000: dev.port, 3000: free_ports()})
     assert errors == ""
 
 
@@ -79,10 +94,10 @@ def test_a_shop_counts_exactly_while_its_nodes_are_killed(processes: Processes, 
 
 
 @pytest.mark.long(part="libraries")
-@pytest.mark.parametrize("page", ["asynq", "redisson", "spring-boot"])
-def test_a_recipe_works_as_documented(cluster, processes, page):
+@pytest.mark.parametrize("recipe", ["asynq", "redisson", "spring-boot"])
+def test_a_recipe_works_as_documented(cluster, processes, recipe):
     processes.env = {"JDK_JAVA_OPTIONS": " ".join(JVM_FLAGS), "CGO_ENABLED": "0"} | processes.env
-    follow(processes, page, {4000: cluster.start_dev().port})
+    follow(processes, recipe, {4000: cluster.start_dev().port})
 
 
 @pytest.fixture
@@ -104,16 +119,24 @@ def test_a_semantic_search_finds_a_new_article_at_once(cluster, processes, searc
     follow(processes, "semantic-search", {4000: cluster.start_dev().port})
 
 
-def packages_of(page):
-    """The arguments of a page's `pip install` or `npm install`."""
-    text = (ROOT / f"docs/recipes/{page}.md").read_text()
+def text_of(recipe):
+    """A recipe's section of its page."""
+    page, title = RECIPES[recipe]
+    sections = (ROOT / f"docs/recipes/{page}.md").read_text().split("\n## ")
+    [section] = [section for section in sections if section.startswith(f"{title}\n")]
+    return section
+
+
+def packages_of(recipe):
+    """The arguments of a recipe's `pip install` or `npm install`."""
+    text = text_of(recipe)
     [arguments] = re.findall(r"(?m)^(?:pip|npm) install (.*)", text)
     return shlex.split(arguments)
 
 
-def follow(processes, page, ports):
-    """Runs a page, and returns its standard error. `ports` maps each port of the page to the real one."""
-    text = (ROOT / f"docs/recipes/{page}.md").read_text()
+def follow(processes, recipe, ports):
+    """Runs a recipe, and returns its standard error. `ports` maps each port of the page to the real one."""
+    text = text_of(recipe)
     for shown, real in ports.items():
         text = re.sub(rf"(127\.0\.0\.1:|listen\(){shown}\b", rf"\g<1>{real}", text)
 
@@ -127,7 +150,7 @@ def follow(processes, page, ports):
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(block)
 
-    # The trap ends the background jobs of a page that fails.
+    # The trap ends the background jobs of a recipe that fails.
     script = f"trap 'kill -9 $(jobs -p) 2> /dev/null || true' EXIT\nexec > printed.txt\n{commands}"
     shell = processes.spawn("recipe", "bash", "-ec", script)
     assert shell.wait(RECIPE_SECONDS_MAX) == 0, shell.tail()
