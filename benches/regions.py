@@ -1,4 +1,4 @@
-"""Prints the table of docs/regions.md: the latencies of GET and SET in three zones and in three regions.
+"""Prints a table of docs/performance.md: the latencies of GET and SET in three zones and in three regions.
 
 Usage: PYTHONPATH=tests/system python3 benches/regions.py [REQUESTS], by default 200 for each median.
 

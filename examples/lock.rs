@@ -1,4 +1,4 @@
-//! A lock with a fencing token. `docs/recipes/lock.md` explains it.
+//! A lock with a fencing token. `docs/recipes/locks.md` explains it.
 //!
 //! The lock is a key that expires, and that a client can only put if it is absent. Its version
 //! increases from holder to holder, so the protected resource can refuse a former holder. To run

@@ -5,7 +5,7 @@
 //! allocator. The header of each file lists what is not measured.
 //!
 //! `cargo bench --features criterion --bench micro` takes about two minutes, and with `-- rpc` it
-//! runs one file. `docs/decisions/measurements.md` says what was learnt from them.
+//! runs one file.
 
 mod apply;
 mod data;

@@ -8,7 +8,7 @@
 //! A *timeline* is a log without a gap, with its snapshots. A group begins a new one whenever its
 //! own log doesn't continue the archive: after a long outage, a repair, or a start from old disks.
 //!
-//! `docs/formats.md` draws the objects, and `docs/decisions/archive.md` has the reasons.
+//! `docs/formats.md` draws the objects, and `docs/decisions/backup.md` has the reasons.
 
 pub(crate) mod bucket;
 pub(crate) mod catalog;

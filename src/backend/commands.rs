@@ -1,5 +1,5 @@
 //! Redis commands that arrive in an HTTP request. `api` parses them and renders their replies, and
-//! `resp` executes them as a short connection. See `docs/decisions/http-commands.md`.
+//! `resp` executes them as a short connection. See `docs/decisions/redis.md`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

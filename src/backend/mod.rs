@@ -78,7 +78,7 @@ pub use slow_log::SlowLog;
 
 /// What an asynchronous method of a trait object returns.
 ///
-/// `#[async_trait]` would hide this type, but is very slow to compile (`docs/decisions/build.md`).
+/// `#[async_trait]` would hide this type, but is very slow to compile (`CONTRIBUTING.md`).
 pub type ResultFuture<'a, T, E = Error> = BoxFuture<'a, Result<T, E>>;
 
 /// A key-value store: a replica of one group, or a coordinator over all groups.

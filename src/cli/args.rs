@@ -97,7 +97,7 @@ pub(super) fn max_memory(given: Option<u64>) -> anyhow::Result<Option<u64>> {
 pub(super) const THREADS_MAX: i64 = 1024;
 
 /// The number of worker threads: by default half as many as there are CPUs. The kernel's network
-/// stack, the log thread and other processes use the rest (`docs/decisions/measurements.md`).
+/// stack, the log thread and other processes use the rest (`docs/decisions/load.md`).
 pub(super) fn threads(given: Option<u16>) -> usize {
     given.map_or_else(|| (cpus() / 2).max(1), usize::from)
 }

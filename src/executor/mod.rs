@@ -31,7 +31,7 @@
 //! [`invariants`] asserts what these rules mean for each commit and each prepared transaction.
 //!
 //! This module does no I/O. `raft::replica::execution` feeds it, and hands its batches to Raft.
-//! `docs/decisions/executor.md` compares the alternatives.
+//! `docs/decisions/writes.md` compares the alternatives.
 
 mod batches;
 mod expiry;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The logs are read twice: once without a state, to find the [`cut`], and then group by group to
-//! replay them. So the machine needs memory for only one group. See `docs/decisions/archive.md`.
+//! replay them. So the machine needs memory for only one group. See `docs/decisions/backup.md`.
 
 pub(crate) mod cut;
 pub(crate) mod directories;

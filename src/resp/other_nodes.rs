@@ -1,5 +1,5 @@
 //! Calls to the other nodes, which make all main ports one server. [`service`](super::service)
-//! answers them, and `docs/decisions/one-server.md` has the reasons.
+//! answers them, and `docs/decisions/redis.md` has the reasons.
 //!
 //! - `PUBSUB` and `CLIENT` [ask](OtherNodes::ask) every node.
 //! - `PUBLISH` and scripts can't wait. For them, a task for each node pushes the changes of this

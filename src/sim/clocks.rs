@@ -3,7 +3,7 @@
 //! While all clocks have always been right, every leader's time is within a second of them.
 //!
 //! Some runs end with a lasting step of wall clocks: of one machine or of all, in either direction.
-//! Half a minute later, each group must have done what `docs/decisions/expiry.md` promises:
+//! Half a minute later, each group must have done what `docs/decisions/reads.md` promises:
 //!
 //! - It has stepped forward only if it is behind by up to seven days, and its cluster has no other
 //!   replica. The time of any other group has kept the pace of the steady clocks.

@@ -1,7 +1,7 @@
 //! The memory that this process would need to load its states.
 //!
 //! The heap doesn't show it: `COPY` shares a value, but a snapshot has each copy in full. So
-//! `--max-memory` limits both (`docs/decisions/state.md`).
+//! `--max-memory` limits both (`docs/decisions/storage.md`).
 //!
 //! The heap also shows too much: the replaced values that a snapshot, a backup or a move still
 //! reads. This [`retained`] memory doesn't count against the limit, and neither do cursors.

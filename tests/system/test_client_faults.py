@@ -4,7 +4,7 @@ A client's arguments are its library, its mode, and addresses. In step N, the cl
 lists, and prints `acknowledged N`. It then uses other features of its library, and prints `completed N`.
 After an error it prints `failed N`, and after a wrong answer `wrong N`. asynq runs a task instead.
 
-With `--on-redis -s`, the test shows what the same clients do on Redis. docs/clients.md lists that.
+With `--on-redis -s`, the test shows what the same clients do on Redis. docs/failover.md lists that.
 Expect failures then, because Redis can lose writes, and leave clients at a demoted master.
 """
 

@@ -2,7 +2,7 @@
 //! settings.
 //!
 //! Each group's state has a versioned copy of each kind. A change is a compare-and-set in the
-//! home group, and is then copied to the others. `docs/decisions/users.md` has the reasons.
+//! home group, and is then copied to the others. `docs/decisions/redis.md` has the reasons.
 
 use std::fmt;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! This code waits for servers and for people, so it is built without optimization. An `async fn`
 //! is compiled in the crate that polls it. So the public functions return boxed futures, and so do
-//! those of other crates that must stay fast (`docs/decisions/build.md`).
+//! those of other crates that must stay fast (`CONTRIBUTING.md`).
 
 mod admin;
 pub mod args;

@@ -1,5 +1,5 @@
 //! Moves Redis data into a cluster, as a replica would: a snapshot, and then the stream of
-//! writes. `docs/decisions/migration.md` explains the design.
+//! writes. `docs/decisions/backup.md` explains the design.
 //!
 //! ```text
 //! connection   a client of the Redis protocol

@@ -10,7 +10,7 @@
 //!
 //! Parking is not logged, and doesn't consume the write id. So `Park` can be sent again at any
 //! time, also to the next leader: it returns the result if there is one. `Cancel` ends the wait.
-//! `docs/decisions/blocking.md` has the reasons.
+//! `docs/decisions/redis.md` has the reasons.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 //!
 //! The stored values are [cluster metadata](sagedb_base::metadata). A setting that is not stored
 //! has the value of its flag, or else its default. Stored names that this version doesn't know are
-//! kept. `docs/decisions/settings.md` has the reasons.
+//! kept. `docs/decisions/redis.md` has the reasons.
 //!
 //! **To add a setting**, add a row to `TABLE`.
 

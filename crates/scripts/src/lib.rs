@@ -4,7 +4,7 @@
 //! it uses keys of several groups, it runs in the coordinator, as a cross-shard transaction.
 //!
 //! As in Redis, a script that raises an error keeps its earlier writes. One that exceeds its time
-//! or memory is aborted, and changes nothing. The interpreter is Luau; `docs/decisions/scripts.md`
+//! or memory is aborted, and changes nothing. The interpreter is Luau; `docs/decisions/redis.md`
 //! says why.
 //!
 //! ```text

@@ -14,7 +14,7 @@
 //! To read the code, start with [`document`] and [`query`], which turn items and queries into
 //! terms. [`index`] stores those, and [`view`] finds the matches.
 //! `docs/search-queries.md` is the user's reference, and
-//! `docs/decisions/indexes.md` has the reasons.
+//! `docs/decisions/search.md` has the reasons.
 //!
 //! This crate opens no files or sockets, and starts no threads.
 

@@ -1,6 +1,6 @@
 //! Converts the times in a value that goes from one group to another.
 //!
-//! Each group has its own time (`docs/decisions/expiry.md`). Suppose that it is 14:00 in `north`
+//! Each group has its own time (`docs/decisions/reads.md`). Suppose that it is 14:00 in `north`
 //! and 12:00 in `south`. A key that expires at 14:10 in `north` must expire at 12:10 in `south`.
 //! The same holds for the deadlines of a hash's fields, and for the times at which a stream's
 //! consumers were active. The ids of a stream stay as they are, because clients know them.

@@ -2,7 +2,7 @@
 //!
 //! All users are one ACL file in the [cluster metadata](sagedb_base::metadata). Each process polls
 //! one group, and authenticates from its own copy. Until it has read the users once, it serves no
-//! keys: it can't know whether clients need a password. `docs/decisions/users.md` has the reasons.
+//! keys: it can't know whether clients need a password. `docs/decisions/redis.md` has the reasons.
 
 mod account;
 pub mod channels;

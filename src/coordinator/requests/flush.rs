@@ -1,5 +1,5 @@
 //! `FLUSHDB` and `FLUSHALL`, as a cross-shard transaction that locks whole databases
-//! (`docs/decisions/flushes.md`).
+//! (`docs/decisions/transactions.md`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

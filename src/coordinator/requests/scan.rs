@@ -6,7 +6,7 @@
 //!
 //! All results must come from one state of the ring, and from the same side of each flush. If the
 //! ranges of a group have changed, or it shows a flush that may not have been decided when the scan
-//! began, the coordinator queries all groups again (`docs/decisions/flushes.md`).
+//! began, the coordinator queries all groups again (`docs/decisions/transactions.md`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,4 +1,4 @@
-//! Keeps popped elements until their node confirms the delivery; see `docs/decisions/blocking.md`.
+//! Keeps popped elements until their node confirms the delivery; see `docs/decisions/redis.md`.
 //!
 //! A popped element would be lost if its node died before passing it to the client. So, for the
 //! lists that are configured for it, the group stores a copy under a hidden key: a *kept pop*. A

@@ -1,5 +1,5 @@
 //! A group's side of a flush: a [transaction](crate::executor::participant) with one step, which
-//! locks whole databases (`docs/decisions/flushes.md`).
+//! locks whole databases (`docs/decisions/transactions.md`).
 //!
 //! # Rules
 //!

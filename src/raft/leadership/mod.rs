@@ -22,7 +22,7 @@
 //! the disks of B and C recover, A hands over to B. If leading makes the disk of B slow again and
 //! that of A fast, B hands over to C, because A has a penalty.
 //!
-//! `docs/decisions/failover.md` has the reasons.
+//! `docs/decisions/replication.md` has the reasons.
 
 mod backoff;
 pub(crate) mod events;

@@ -8,7 +8,7 @@
 //! of that quorum. Such a leader has every committed entry (leader completeness, Raft thesis
 //! §3.6.3), and so does a majority.
 //!
-//! See `docs/decisions/membership.md`.
+//! See `docs/decisions/replication.md`.
 
 use std::time::Duration;
 

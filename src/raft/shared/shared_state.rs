@@ -3,7 +3,7 @@
 //! The state changes in place, under a lock that is held for a few entries at a time. Clones share
 //! their content with the state, so a change copies a node of the map (copy-on-write) only if a
 //! frozen clone, held by a scan or a snapshot, still uses that node.
-//! `docs/decisions/measurements.md` has the figures.
+//! `docs/decisions/storage.md` has the reasons.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};

@@ -1,5 +1,5 @@
 //! Compares the group's time with the wall clocks of its voters, and heals it if it is off
-//! (`docs/decisions/expiry.md`).
+//! (`docs/decisions/reads.md`).
 //!
 //! - If it is ahead, the group [converts dates](keyspace::dates).
 //! - If it is behind, an operator has to ask for a step.

@@ -11,7 +11,7 @@
 //! A quarantined replica serves nothing any more. Before anything else, it records that in its data
 //! directory, so that a restart does not bring it back. Its process then lets it rejoin as a new
 //! member, like a replica with corrupt data (`raft::membership::rejoin`). See
-//! `docs/decisions/membership.md`.
+//! `docs/decisions/replication.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,7 +9,7 @@
 //! | above the limit by 3/8 of the margin | the pass runs at full speed, and puts are delayed |
 //! | above it by 5/8 | puts wait for the pass; if it has not helped, a leader refuses them |
 //!
-//! The rest is for the binary, and for writes in flight. `docs/decisions/state.md` has the
+//! The rest is for the binary, and for writes in flight. `docs/decisions/storage.md` has the
 //! reasons.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Evicts keys, so that the process stays within `--max-memory`. The leader chooses the victims
-//! from a random sample, as Redis does, and logs their deletion. `docs/decisions/eviction.md` has
+//! from a random sample, as Redis does, and logs their deletion. `docs/decisions/storage.md` has
 //! the reasons.
 //!
 //! The limit is for the whole heap, but evicting until the heap shrinks would delete every key:

@@ -6,7 +6,7 @@
 //! known one names none.
 //!
 //! A cluster port is a Redis Cluster instance, and names each group's leader ([`cluster`]).
-//! `docs/decisions/discovery.md` has the reasons.
+//! `docs/decisions/redis.md` has the reasons.
 
 mod cluster;
 mod events;

@@ -1,4 +1,4 @@
-//! Tells the leaders which kept pops have reached their clients; see `docs/decisions/blocking.md`.
+//! Tells the leaders which kept pops have reached their clients; see `docs/decisions/redis.md`.
 //!
 //! A pop from a list in `redeliver-keys` is *kept*: the leader logs a copy of its elements, and
 //! returns them to the list unless this node confirms their delivery.

@@ -20,7 +20,7 @@
 //! 3. An error that invites a retry leaves all guards in force.
 //! 4. A command executes only if the current rights of its user allow it.
 //!
-//! See `docs/decisions/session.md`.
+//! See `docs/decisions/redis.md`.
 
 mod admit;
 pub(super) mod pipelining;

@@ -1,4 +1,4 @@
-//! Applies the flush of a database (`docs/decisions/flushes.md`).
+//! Applies the flush of a database (`docs/decisions/transactions.md`).
 
 use std::sync::Arc;
 

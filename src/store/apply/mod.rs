@@ -9,11 +9,11 @@
 //!
 //! **Versions.** Each write of a key, including a delete, raises the key's version. No tombstones
 //! keep the versions of deleted keys: [`State::version_floor`] is the highest of them, and a key
-//! without an item continues above it (`docs/decisions/state.md`).
+//! without an item continues above it (`docs/decisions/storage.md`).
 //!
 //! **Expiry.** [`State::clock`], the latest time in the log, decides whether a value has expired,
 //! so a value expires at the same entry on every replica. An expired value counts as absent at once
-//! and is removed later (`docs/decisions/expiry.md`).
+//! and is removed later (`docs/decisions/reads.md`).
 
 use std::sync::Arc;
 

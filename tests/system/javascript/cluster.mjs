@@ -18,7 +18,7 @@ if (name == "ioredis") {
   };
   scans = () => client.nodes("master").map((node) => node.scanStream({ match: `${name}:*`, count: 3 }));
 } else {
-  // See "Cluster clients in a failover" in docs/redis-failover.md.
+  // See "Cluster clients in a failover" in docs/failover.md.
   const defaults = { socket: { reconnectStrategy: (retries) => retries < 20 && 500 } };
   const client = await createCluster({ rootNodes: nodes.map((socket) => ({ socket })), defaults }).on("error", report).connect();
   push = (key, numbers) => Promise.all(numbers.map((number) => client.rPush(key, `${number}`)));

@@ -24,7 +24,7 @@
 //! The clients are in a task-local variable, so that a new command is covered by default. With an
 //! argument, every command that writes would have to pass them on.
 //!
-//! `docs/decisions/abandoned-writes.md` has the reasons.
+//! `docs/decisions/writes.md` has the reasons.
 
 mod early_close;
 mod gaps;

@@ -1,6 +1,6 @@
 //! `sage lock`: runs a command while it holds a lock.
 //!
-//! The lock is a key that expires unless it is renewed, as in `docs/recipes/lock.md`. Its value
+//! The lock is a key that expires unless it is renewed, as in `docs/recipes/locks.md`. Its value
 //! names the holder, and its version is the fencing token.
 
 use std::ffi::OsString;

@@ -8,7 +8,7 @@
 //!
 //! We read the encodings of Redis 2 to 8.12 and Valkey 7 to 9, and write the oldest one that can
 //! hold a value. A new version adds types and opcodes, but keeps the old ones. So files of any
-//! version are read, up to a type or opcode that is unknown. `docs/decisions/migration.md` says why
+//! version are read, up to a type or opcode that is unknown. `docs/decisions/backup.md` says why
 //! this is our own code.
 //!
 //! ```text

@@ -15,7 +15,7 @@
 //! west   Complete  west serves the ranges
 //! ```
 //!
-//! A coordinator proposes all steps, for `sage ring replace`. `docs/decisions/lost-shards.md`
+//! A coordinator proposes all steps, for `sage ring replace`. `docs/decisions/ring.md`
 //! explains why they are safe.
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! What nodes tell each other about the Redis clients of their main ports.
 //!
-//! None of this is logged. `docs/decisions/one-server.md` has the design.
+//! None of this is logged. `docs/decisions/redis.md` has the design.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

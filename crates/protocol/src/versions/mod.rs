@@ -1,7 +1,7 @@
 //! The versions of the protocol: of the messages between processes, and of the entries of logs.
 //!
 //! A program normally supports its own version and that of the last release, so that the processes
-//! of a cluster can be upgraded one by one, and back (`docs/decisions/upgrades.md`):
+//! of a cluster can be upgraded one by one, and back (`docs/decisions/replication.md`):
 //!
 //! - Each connection uses the newest version that both sides support ([`Versions::common`]). A
 //!   request is sent only if the other side knows it.

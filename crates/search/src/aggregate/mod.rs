@@ -1,7 +1,7 @@
 //! `FT.AGGREGATE`: turns the documents that a query finds into rows, and groups and sorts them.
 //!
 //! This module knows no index. Its caller finds the documents, and presents each as a
-//! [`Document`]. `docs/aggregate.md` defines the semantics.
+//! [`Document`]. `docs/search-queries.md` defines the semantics.
 //!
 //! ```text
 //! arguments ──▶ Pipeline ──▶ Plan ──▶ Aggregation ──▶ Output ──▶ Reply, or Cursors

@@ -19,7 +19,7 @@
 //! - **A query scans the backlog,** so it finds a new vector at once. It scans everything if the
 //!   graph would be slower, or is too coarse for the data.
 //!
-//! See `docs/decisions/vectors.md` for the reasons.
+//! See `docs/decisions/search.md` for the reasons.
 
 mod builder;
 mod field;

@@ -27,7 +27,7 @@
 //! [unreachable](deadline::Deadline::during_outage). So a write to a shard that is down fails after
 //! the normal timeout, even while a large value is on its way to another shard.
 //!
-//! `docs/decisions/transfers.md` has the alternatives.
+//! `docs/decisions/load.md` has the alternatives.
 
 pub mod deadline;
 pub mod distance;

@@ -2,7 +2,7 @@
 //!
 //! [`directives`] reads the arguments, and [`table`] turns them into flags of `sage node`. So the
 //! variables of `sage node`, such as `SAGE_ARCHIVE`, apply too. [`other_images`] finds the volumes
-//! and variables that were meant for another image. `docs/decisions/container.md` has the reasons.
+//! and variables that were meant for another image. `docs/decisions/redis.md` has the reasons.
 
 mod directives;
 mod other_images;

@@ -1,6 +1,6 @@
 //! `/ring/replace`: replaces groups that have lost their majority for good.
 //!
-//! [`sagedb_protocol::moves::replacement`] has an example, and `docs/decisions/lost-shards.md` the
+//! [`sagedb_protocol::moves::replacement`] has an example, and `docs/decisions/ring.md` the
 //! reasons. A request computes its steps from what the groups report, so any coordinator can
 //! continue after any failure:
 //!

@@ -1,4 +1,4 @@
-//! Keeps the order of a connection's units across groups (`docs/decisions/pipelines.md`).
+//! Keeps the order of a connection's units across groups (`docs/decisions/transactions.md`).
 //!
 //! A *run* is a sequence of consecutive units in one group. Sending each run after the replies to
 //! the one before is always right. But `SET a 1`, `SET b 2`, … may have hundreds of runs, so many

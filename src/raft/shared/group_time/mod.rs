@@ -1,5 +1,5 @@
 //! The group's time as this replica knows it. Keys, sessions and idempotency keys expire by this
-//! time (`docs/decisions/expiry.md`).
+//! time (`docs/decisions/reads.md`).
 //!
 //! It is the leader's wall clock, as long as that runs as fast as the leader's steady (monotonic)
 //! clock. If the wall clock is stepped, the group's time continues by the steady clock, and slews

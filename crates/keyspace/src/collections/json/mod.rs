@@ -11,7 +11,7 @@
 //! To the log, to snapshots and to moves, a document is a list of blocks, so a replica parses no
 //! JSON. To HTTP, backups and RDB files, it is one text without pages, like a string.
 //!
-//! Paths and commands are in the crate `sagedb-json`. `docs/decisions/json.md` has the reasons.
+//! Paths and commands are in the crate `sagedb-json`. `docs/decisions/storage.md` has the reasons.
 
 mod blocks;
 mod canonical;

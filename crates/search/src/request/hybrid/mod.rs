@@ -10,7 +10,8 @@
 //!
 //! Fusion follows the merge, because a rank within one shard says little about the rank among all.
 //! A shard can't know which of its documents will remain, so it loads the fields of each. A second
-//! round trip would load fewer, but could find them changed. `docs/hybrid.md` has the semantics.
+//! round trip would load fewer, but could find them changed. `docs/search-queries.md` has the
+//! semantics.
 
 mod clauses;
 mod fusion;
