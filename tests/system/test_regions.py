@@ -63,6 +63,13 @@ def test_a_silent_leader_is_replaced_within_seconds(cluster, rounds, ms):
     assert max(gaps) <= GAP_SECONDS_MAX
 
 
+@pytest.mark.parametrize("fault", ["killed", "silent", "stopped"])
+def test_writes_resume_in_three_zones(cluster, rounds, fault):
+    """Prints the figures of "Failover" in docs/performance.md."""
+    cluster.start_apart(ms=1)
+    assert max(failovers(cluster, rounds, fault)) <= GAP_SECONDS_MAX
+
+
 def test_a_graceful_stop_of_the_leader_costs_at_most_a_second(cluster, rounds):
     cluster.start_apart(ms=70)
     assert max(failovers(cluster, rounds, "stopped")) <= 1

@@ -5,16 +5,16 @@ use super::commands::{edit, open_key, save};
 use crate::common::resp::connect;
 use crate::common::world::World;
 
-/// Each needs several pages of the server.
-const LARGE: &str = "
+/// Adds 500 elements to each collection. More could exceed a script's time on a busy machine.
+const GROW: &str = "
     redis.call('select', 2)
-    for at = 1, 5000 do
+    local length = redis.call('llen', 'list')
+    for at = length + 1, length + 500 do
         local text = 'job-' .. at .. '-' .. ('x'):rep(100)
         redis.call('rpush', 'list', text)
         redis.call('hset', 'hash', 'field-' .. at, text)
         redis.call('xadd', 'stream', at, 'job', text)
-    end
-    redis.call('xadd', 'stream', 5001, 'long', ('y'):rep(5000), 'later', 'visible')";
+    end";
 
 #[tokio::test]
 #[ignore = "needs Chromium"]
@@ -22,8 +22,11 @@ async fn any_element_of_a_large_collection_is_a_few_clicks_away() {
     let mut world = World::new();
     let (browser, dev) = start(&mut world).await;
     let mut client = connect(&dev.url);
-    client.eval(LARGE, &[]);
+    for _ in 0..10 {
+        assert_eq!(client.eval(GROW, &[]), "nil");
+    }
     client.call("SELECT 2");
+    client.call(&format!("XADD stream 5001 long {} later visible", "y".repeat(5000)));
 
     open_key(&browser, &dev.url, "list").await;
     browser.click("#last").await;

@@ -119,7 +119,8 @@ async fn a_move_leaves_events_and_never_inflates_the_total() {
     let (_red, coordinator) = world.cluster([1]).await;
     let green = world.start_group("green", 1, &["--id", "green"]).await;
     let url = &coordinator.url;
-    connect(url).eval("for at = 1, 20000 do redis.call('set', 'k' .. at, at) end", &[]);
+    let pairs: Vec<_> = (0..20_000).map(|at| format!("k{at} {at}")).collect();
+    assert_eq!(connect(url).call(&format!("MSET {}", pairs.join(" "))), "OK");
 
     browser.open(url).await;
     browser.until_shows("#health", "20,000 keys").await;
