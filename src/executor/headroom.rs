@@ -7,10 +7,9 @@
 //!
 //! A very large request needs free memory, too: for the copies that are made after its admission.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use keyspace::redis::error::Abort;
-use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::ids::Index;
@@ -105,7 +104,7 @@ pub(super) struct Reservations {
     /// The bytes of each batch in flight, by ascending index.
     batches: VecDeque<(Index, usize)>,
     /// The bytes of each cross-shard transaction that has a subtransaction, or is prepared.
-    txns: SmallMap<TxnId, usize>,
+    txns: BTreeMap<TxnId, usize>,
 }
 
 impl Reservations {

@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sagedb_base::runtime::join_all;
-use sagedb_base::small::SmallMap;
+use futures::future::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -33,7 +32,7 @@ pub(crate) async fn gather(
     let Ok(ring) = dispatcher.ring.active() else { return body };
 
     // Any replica answers for its process, but some may not be open.
-    let mut targets = SmallMap::new();
+    let mut targets = BTreeMap::new();
     for group in &ring.groups {
         for member in group.members() {
             let node = node_of(&member.url);

@@ -10,11 +10,10 @@
 //!
 //! The followers count the bytes, because the leader's kernel accepts them even if they are lost.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use sagedb_base::limits::STALL_TIMEOUT;
-use sagedb_base::small::SmallMap;
 use sagedb_types::ids::{Index, NodeId};
 
 use crate::raft::leadership::Step;
@@ -32,7 +31,7 @@ const PROGRESS_BYTES: u64 = 4096;
 pub(super) struct StallDetector {
     /// The last entry of the log at several times, unless it is applied. Oldest first.
     pending: VecDeque<(Index, Time)>,
-    starving: SmallMap<NodeId, Starving>,
+    starving: BTreeMap<NodeId, Starving>,
     stalled_at: Option<Time>,
 }
 

@@ -15,7 +15,7 @@
 
 mod copies;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,6 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{
     CROSS_SHARD_TIME_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX,
 };
-use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use sagedb_protocol::versions::ORDERED_PIPELINES;
@@ -162,7 +161,7 @@ impl<'a> Program<'a> {
 
     /// Locks the declared keys, unless that has happened.
     pub(super) async fn lock(&mut self) -> Result<(), TxnStop> {
-        self.send(SmallMap::new()).await.map(drop)
+        self.send(BTreeMap::new()).await.map(drop)
     }
 
     /// Executes units in order, and returns their replies.
@@ -558,7 +557,7 @@ impl<'a> Program<'a> {
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
 
-        let mut replies = SmallMap::new();
+        let mut replies = BTreeMap::new();
         let is_plain = self.has_plain_units && self.transaction.ring.level() >= ORDERED_PIPELINES;
         let work = if is_plain { RedisWork::PlainUnits } else { RedisWork::Units };
         for (group, result) in self.step(groups, work, self.allows_oom).await? {
@@ -608,9 +607,9 @@ impl<'a> Program<'a> {
         groups: ByGroup<T>,
         work: impl Fn(Vec<T>) -> RedisWork,
         allows_oom: bool,
-    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
+    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
         if groups.is_empty() {
-            return Ok(SmallMap::new());
+            return Ok(BTreeMap::new());
         }
 
         let steps = groups.into_iter().map(|(group, (lock, own))| {
@@ -625,8 +624,8 @@ impl<'a> Program<'a> {
     /// Executes steps, and locks the declared keys unless that has happened.
     async fn send(
         &mut self,
-        steps: SmallMap<GroupId, GroupStep>,
-    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
+        steps: BTreeMap<GroupId, GroupStep>,
+    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
         let sent = host::now();
         let is_first = !self.transaction.has_begun();
         let results = self.transaction.step(steps).await?;
@@ -647,7 +646,7 @@ impl<'a> Program<'a> {
 }
 
 /// The keys to lock in each group, and its share of some work.
-type ByGroup<T> = SmallMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
+type ByGroup<T> = BTreeMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
 
 fn unit_of(call: Invocation, is_kept: bool) -> Unit {
     if is_kept { Unit::Pop(call) } else { Unit::Call(call) }
