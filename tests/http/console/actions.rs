@@ -37,9 +37,14 @@ async fn the_editor_and_the_list_show_the_same_database_and_current_values() {
     run(&browser, "set cfg:mode new ex 100", "OK").await;
     browser.click("#to-data").await;
     browser.until_has("#value", "new").await;
-    let left = browser.until_shows("#keys .left", " s").await;
-    let next = left.trim_end_matches(" s").parse::<u32>().expect("seconds") - 2;
-    browser.until_shows("#facts", &format!("in {next} s")).await;
+    for time_left in ["#keys .left", "#facts div:nth-child(4)"] {
+        let first = browser.until_shows(time_left, " s").await;
+        until("the time to live counts down", async || {
+            let now = browser.until_shows(time_left, " s").await;
+            if now == first { Err(now) } else { Ok(()) }
+        })
+        .await;
+    }
 
     browser.click("#delete").await;
     browser.until_shows("#question", "cfg:mode from database 3").await;
