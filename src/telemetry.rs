@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::{Clock, SystemClock, TimestampMs};
 use sagedb_types::http::Problem;
 use sagedb_types::http::telemetry::{
@@ -118,7 +119,7 @@ impl Telemetry {
 impl Recorded {
     /// The load of this process, which has `own_url`, and the copies.
     fn loads(&self, own_url: Option<String>, since: TimestampMs) -> Vec<NodeLoad> {
-        let mut copies = BTreeMap::<&str, Vec<LoadSample>>::new();
+        let mut copies = SmallMap::<&str, Vec<LoadSample>>::new();
         for ((_, url), sample) in self.copies.range((since, Arc::default())..) {
             copies.entry(url).or_default().push(*sample);
         }
@@ -134,7 +135,7 @@ impl Recorded {
 
 /// Joins the reports about each node. It keeps the newest hour of its samples, each of them once.
 pub(crate) fn merge_loads(reports: Vec<NodeLoad>) -> Vec<NodeLoad> {
-    let mut nodes = BTreeMap::<_, NodeLoad>::new();
+    let mut nodes = SmallMap::<_, NodeLoad>::new();
     for NodeLoad { url, samples, commands } in reports {
         let node = nodes.entry(url.clone()).or_default();
         node.url = url;
@@ -159,7 +160,7 @@ fn problem_events(
     now: TimestampMs,
     node: Option<&str>,
 ) -> Vec<ClusterEvent> {
-    let mut latest = BTreeMap::new();
+    let mut latest = SmallMap::new();
     for event in events {
         if let Some(key) = &event.problem {
             latest.insert(&key.id, (key, event));

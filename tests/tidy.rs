@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 /// only from those before it.
 const LAYERS: &[&str] = &[
     "platform",
+    "small",
     "limits",
     "knobs",
     "program",

@@ -3,9 +3,10 @@
 //! A time is restorable if each group of the ring at that time has a [`Chain`] that covers it. A
 //! missing segment ends a chain, and the next snapshot begins another one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::codec;
 use sagedb_types::ids::{GroupId, Index};
@@ -27,9 +28,9 @@ pub(crate) struct Catalog {
     /// Sorted by name.
     pub(crate) objects: Vec<ArchiveObject>,
     /// The topologies, by the time from which they count.
-    pub(super) rings: BTreeMap<TimestampMs, Topology>,
+    pub(super) rings: SmallMap<TimestampMs, Topology>,
     /// When each lost group was first fenced. It may have been cut off, and have uploaded more.
-    fenced: BTreeMap<GroupId, TimestampMs>,
+    fenced: SmallMap<GroupId, TimestampMs>,
     pub(super) chains: Vec<Chain>,
 }
 
@@ -109,7 +110,7 @@ impl Catalog {
     pub(crate) async fn load(archive: ClusterArchive) -> anyhow::Result<Self> {
         let objects = archive.list("", None).await?;
 
-        let mut rings = BTreeMap::new();
+        let mut rings = SmallMap::new();
         for object in &objects {
             let ObjectName::Ring { time, .. } = object.name else { break };
             match Self::read_ring(&archive, object.name).await {
@@ -195,9 +196,9 @@ impl Catalog {
     pub(super) fn new(
         archive: ClusterArchive,
         objects: Vec<ArchiveObject>,
-        rings: BTreeMap<TimestampMs, Topology>,
+        rings: SmallMap<TimestampMs, Topology>,
     ) -> Self {
-        Self { chains: chains(&objects), archive, objects, rings, fenced: BTreeMap::new() }
+        Self { chains: chains(&objects), archive, objects, rings, fenced: SmallMap::new() }
     }
 
     pub(super) async fn read_ring(
@@ -328,8 +329,8 @@ impl Catalog {
     }
 
     /// The most recent segment of each group.
-    pub(super) fn last_segments(&self) -> BTreeMap<GroupId, SegmentName> {
-        let mut all = BTreeMap::new();
+    pub(super) fn last_segments(&self) -> SmallMap<GroupId, SegmentName> {
+        let mut all = SmallMap::new();
         for mut segment in self.segments() {
             segment.until = self.before_fence(segment.timeline.group, segment.until);
             let last = all.entry(segment.timeline.group).or_insert(segment);

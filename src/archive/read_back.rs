@@ -13,11 +13,10 @@
 //!
 //! So the number of requests doesn't depend on the retention, and is linear in that of replicas.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context, anyhow, bail, ensure};
-use futures::future::join_all;
 use rustc_hash::FxHashMap;
+use sagedb_base::runtime::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::http::{ARCHIVE_ENDS, ARCHIVE_PREDATES_RING};
 use sagedb_types::ids::{GroupId, Index};
@@ -78,7 +77,7 @@ pub(crate) struct Audit {
 /// Checks an archive repeatedly, and remembers what it need not read again.
 #[derive(Default)]
 pub(crate) struct ReadBack {
-    groups: BTreeMap<GroupId, GroupReader>,
+    groups: SmallMap<GroupId, GroupReader>,
 }
 
 #[derive(Default)]
@@ -240,7 +239,7 @@ impl GroupReader {
         if segments.any(|name| {
             if name.timeline == snapshot.timeline { name.first > next } else { name.until > until }
         }) {
-            let missing = Catalog::new(archive.clone(), objects, BTreeMap::new()).missing();
+            let missing = Catalog::new(archive.clone(), objects, SmallMap::new()).missing();
             bail!(missing.into_iter().next().unwrap_or_else(|| "its log has a gap".into()));
         }
 

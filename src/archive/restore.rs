@@ -10,6 +10,7 @@ use chrono::{DateTime, SecondsFormat};
 use futures::{StreamExt, stream};
 use keyspace::effect::Effect;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_protocol::log::Entry;
@@ -236,9 +237,9 @@ fn choose_histories(
     catalog: &Catalog,
     time: TimestampMs,
     allows_earlier: bool,
-) -> BTreeMap<GroupId, ArchivedHistory<'_>> {
+) -> SmallMap<GroupId, ArchivedHistory<'_>> {
     let ring = catalog.groups_at(time);
-    let mut histories = BTreeMap::new();
+    let mut histories = SmallMap::new();
     for chains in catalog.chains.chunk_by(|a, b| a.group() == b.group()) {
         let group = chains[0].group();
         let may_end_earlier = allows_earlier && ring.contains(&group);

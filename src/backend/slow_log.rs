@@ -1,13 +1,14 @@
 //! The slow Redis commands of a node, for `SLOWLOG` and the console.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::redis::Argv;
 use sagedb_types::clock::TimestampMs;
 use sagedb_users::User;
@@ -17,7 +18,7 @@ use sagedb_users::User;
 pub struct SlowLog {
     /// `None` for the main port.
     port: Option<u16>,
-    ports: Arc<Mutex<BTreeMap<Option<u16>, NewestFirst>>>,
+    ports: Arc<Mutex<SmallMap<Option<u16>, NewestFirst>>>,
 }
 
 type NewestFirst = VecDeque<SlowCommand>;

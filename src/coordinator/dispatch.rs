@@ -16,7 +16,6 @@
 //! If `user:1` has moved to south meanwhile, north answers `WrongShard` in step 3 and names south.
 //! Then step 2 follows again, with south.
 
-use std::collections::BTreeMap;
 use std::future::{Future, pending};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -28,6 +27,7 @@ use sagedb_base::limits::{ANSWER_TIMEOUT, IN_DOUBT_OUTAGE_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::logs;
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence::{self, ClientLeft};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::blocking::{BlockingReply, BlockingRequest};
 use sagedb_protocol::command::{Action, ClientWrite, Outcome};
 use sagedb_protocol::cross_shard::TxnStep;
@@ -70,7 +70,7 @@ pub(super) struct Dispatcher {
     pub(super) retries: Counter,
     pub(super) requests: RequestCounts,
     /// Where Redis clients reach each node, by the node's URL.
-    pub(super) announced: Mutex<BTreeMap<String, Announced>>,
+    pub(super) announced: Mutex<SmallMap<String, Announced>>,
 }
 
 /// Commands, scripts and transactions of clients, by the number of their groups.

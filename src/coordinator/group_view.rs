@@ -10,6 +10,7 @@ use std::time::Duration;
 use keyspace::dates::DateConversion;
 use parking_lot::Mutex;
 use sagedb_base::metadata::MetadataKind;
+use sagedb_base::small;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::settings::Settings;
 use sagedb_rpc::{CallError, RpcTarget};
@@ -274,7 +275,7 @@ impl GroupView {
             let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
             let count = members.len().max(1);
             members.rotate_left(rotation % count);
-            members.sort_by_key(|member| !member.is_near);
+            small::sort_by_key(&mut members, |member| !member.is_near);
         }
 
         // An unresponsive member would cost a whole timeout. If it leads, the other members

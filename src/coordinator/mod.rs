@@ -52,10 +52,10 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use sagedb_base::limits::{ROUTE_MARGIN, ROUTE_PAUSE_MAX};
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
-use sagedb_base::runtime::{self, boxed_in_place};
+use sagedb_base::runtime::{self, boxed_in_place, join_all};
 use sagedb_protocol::command::{Action, ClientWrite};
 use sagedb_protocol::kv::{Batched, Get, Read, WriteRequest, Written};
 use sagedb_protocol::settings::Settings;

@@ -3,9 +3,8 @@
 //! Reports may be stale, because followers lag and a deposed leader may not know it yet. Each was
 //! true of its group at some time, and all decisions must be safe under that assumption.
 
-use std::collections::BTreeMap;
-
 use sagedb_base::limits::MEMBERS_MAX;
+use sagedb_base::small::{self, SmallMap};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::GroupId;
 use sagedb_types::ring::hash::HashRange;
@@ -20,11 +19,11 @@ pub(super) struct Announced {
 }
 
 /// The state of each group, as its best-informed member describes it.
-pub(crate) type Reports = BTreeMap<GroupId, Identity>;
+pub(crate) type Reports = SmallMap<GroupId, Identity>;
 
 /// Combines the reports of members into one report for each group.
 pub(crate) fn combine<'a>(members: impl IntoIterator<Item = &'a Identity>) -> Reports {
-    let mut groups: BTreeMap<GroupId, Vec<&Identity>> = BTreeMap::new();
+    let mut groups: SmallMap<GroupId, Vec<&Identity>> = SmallMap::new();
     for member in members {
         if let Some(group) = member.group {
             groups.entry(group).or_default().push(member);
@@ -49,11 +48,11 @@ fn combine_group(reports: &[&Identity]) -> Identity {
     if members.is_empty() {
         members = reports.iter().map(|report| report.member.clone()).collect();
     }
-    members.sort_by(|a, b| a.url.cmp(&b.url).then(a.node.cmp(&b.node)));
+    small::sort_by(&mut members, |a, b| a.url.cmp(&b.url).then(a.node.cmp(&b.node)));
     members.truncate(MEMBERS_MAX);
 
     // For each leader: how many members name it, and, to break ties, whether it names itself.
-    let mut votes: BTreeMap<&Member, (usize, bool)> = BTreeMap::new();
+    let mut votes: SmallMap<&Member, (usize, bool)> = SmallMap::new();
     for report in reports {
         if let Some(leader) = &report.leader {
             let (count, names_itself) = votes.entry(leader).or_default();

@@ -8,10 +8,10 @@
 //! When a group reports something newer, discovery builds a new snapshot. A request may still use
 //! an old one. That only costs time, because a group refuses the keys that it doesn't own.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::redis::names;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::{GroupId, Index};
 use sagedb_types::key::Key;
@@ -268,7 +268,7 @@ impl RingSnapshot {
         let leader = self.group(self.topology.home).and_then(|home| home.leader());
 
         // A node is up if all its replicas answer, or if it leads the home group.
-        let mut nodes = BTreeMap::<String, bool>::new();
+        let mut nodes = SmallMap::<String, bool>::new();
         for group in &self.groups {
             let silent = group.unreachable();
             for member in group.members() {

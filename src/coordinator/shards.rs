@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use keyspace::redis::error::CommandError;
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_base::small;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions::ATOMIC_FLUSHES;
@@ -125,7 +126,7 @@ impl Coordinator {
             let leader = self.advertised_leader(group);
             let mut members = group.shard_members();
             // The leader comes first, and a follower in this process last.
-            members.sort_by_key(|member| {
+            small::sort_by_key(&mut members, |member| {
                 let is_here = self.dispatcher.connections.is_here(&member.url);
                 (leader.as_ref() != Some(&member.url), is_here, !member.is_up)
             });

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::iter::repeat_n;
 
 use keyspace::slot::SLOTS;
+use sagedb_base::small;
 use sagedb_types::ring::partitioner::SlotTable;
 use sagedb_types::ring::topology::Group;
 
@@ -51,7 +52,7 @@ fn shares(owners: &[Option<usize>], groups: &[Group]) -> Vec<usize> {
 
     let mut staying: Vec<usize> =
         (0..groups.len()).filter(|number| !groups[*number].leaving).collect();
-    staying.sort_by_key(|group| Reverse(owned[*group]));
+    small::sort_by_key(&mut staying, |group| Reverse(owned[*group]));
 
     let mut shares = vec![0; groups.len()];
     for (rank, group) in staying.iter().enumerate() {

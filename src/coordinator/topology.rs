@@ -4,6 +4,7 @@
 //! would have the same tokens.
 
 use sagedb_base::limits::{GROUP_NAME_BYTES_MAX, GROUPS_MAX, RANGES_MAX, VNODES_MAX};
+use sagedb_base::small;
 use sagedb_types::ids::{ClusterId, GroupId};
 use sagedb_types::ring::colocation::{ColocationRule, RULES_MAX};
 use sagedb_types::ring::partitioner::Partitioner;
@@ -21,7 +22,7 @@ pub(super) fn first_topology(
     cluster: ClusterId,
     partitioner: &Partitioner,
 ) -> Result<Topology, String> {
-    groups.sort_by(|a, b| a.name.cmp(&b.name));
+    small::sort_by(&mut groups, |a, b| a.name.cmp(&b.name));
     let home = groups.first().map_or(GroupId(0), |group| group.id);
     let partitioner = allocated(partitioner, &[], &groups);
     let topology = Topology { cluster, epoch: FIRST_EPOCH, partitioner, home, groups };
@@ -32,7 +33,7 @@ pub(super) fn first_topology(
 /// The topology after `old`, with other groups; or why they can't form a ring. If the home group
 /// leaves, the first one that stays takes its place.
 pub(crate) fn next_topology(old: &Topology, mut groups: Vec<Group>) -> Result<Topology, String> {
-    groups.sort_by(|a, b| a.name.cmp(&b.name));
+    small::sort_by(&mut groups, |a, b| a.name.cmp(&b.name));
     let mut staying = groups.iter().filter(|group| !group.leaving);
     let home = staying.clone().find(|group| group.id == old.home).or_else(|| staying.next());
     let home = home.ok_or("the ring needs a shard that stays")?.id;

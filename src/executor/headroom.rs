@@ -7,9 +7,10 @@
 //!
 //! A very large request needs free memory, too: for the copies that are made after its admission.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use keyspace::redis::error::Abort;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::TxnId;
 use sagedb_types::error::{Error, Space};
 use sagedb_types::ids::Index;
@@ -104,7 +105,7 @@ pub(super) struct Reservations {
     /// The bytes of each batch in flight, by ascending index.
     batches: VecDeque<(Index, usize)>,
     /// The bytes of each cross-shard transaction that has a subtransaction, or is prepared.
-    txns: BTreeMap<TxnId, usize>,
+    txns: SmallMap<TxnId, usize>,
 }
 
 impl Reservations {

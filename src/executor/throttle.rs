@@ -13,12 +13,13 @@
 //! 4. A cross-shard transaction waits at most once in each group, and never for its commit.
 //! 5. Each search evaluates the dirty keys again. So while searches wait, the bound is lower.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 
 use keyspace::redis::error::{Abort, CommandError, Wait};
 use keyspace::{KeyMap, Keyspace};
 use sagedb_base::knobs::INDEX_BACKLOG_BYTES;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{TxnId, TxnOperation, Work};
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::ids::Index;
@@ -67,7 +68,7 @@ pub(super) struct Throttle {
     /// The bytes of the batches in flight, by ascending index.
     batches: VecDeque<(Index, usize)>,
     /// The bytes of each admitted transaction, and the time of its last step.
-    txns: BTreeMap<TxnId, (usize, TimestampMs)>,
+    txns: SmallMap<TxnId, (usize, TimestampMs)>,
     /// The bytes of the current job.
     pub(super) job_bytes: usize,
     /// The used part of the overdraft, and the backlog when it was last unused.

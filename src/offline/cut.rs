@@ -11,9 +11,10 @@
 //!
 //! Each log is cut by time first. Cuts then only move back, so the result is the latest such cut.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use keyspace::effect::LogPosition;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::log::Payload;
 use sagedb_protocol::moves::replacement::ReplaceStep;
@@ -39,7 +40,7 @@ pub(super) struct GroupCut {
     /// Whether the group's claim is final.
     is_confirmed: bool,
     /// For each other group, the dependencies on it. Both of their indexes ascend.
-    dependencies: BTreeMap<GroupId, Vec<Dependency>>,
+    dependencies: SmallMap<GroupId, Vec<Dependency>>,
 }
 
 /// The end of a log that is not restored, because it depends on entries that another log lacks.
@@ -145,13 +146,13 @@ impl GroupCut {
     }
 
     /// Whether it has entries that depend on some that the other cuts don't include.
-    pub(super) fn is_torn(&self, cuts: &BTreeMap<GroupId, Self>) -> bool {
+    pub(super) fn is_torn(&self, cuts: &SmallMap<GroupId, Self>) -> bool {
         self.first_unmet(cuts).is_some()
     }
 
     /// Its first dependency that the other cuts don't include. A group without a cut has left the
     /// ring, which it does only without ranges and open transactions.
-    fn first_unmet(&self, cuts: &BTreeMap<GroupId, Self>) -> Option<Dependency> {
+    fn first_unmet(&self, cuts: &SmallMap<GroupId, Self>) -> Option<Dependency> {
         let unmet = self.dependencies.iter().filter_map(|(group, all)| {
             let next = cuts.get(group)?.next;
             all.get(all.partition_point(|dependency| dependency.needs < next))
@@ -165,7 +166,7 @@ impl GroupCut {
 ///
 /// # Errors
 /// A group whose cut would have to precede its snapshot.
-pub(super) fn move_back(cuts: &mut BTreeMap<GroupId, GroupCut>) -> Result<(), GroupId> {
+pub(super) fn move_back(cuts: &mut SmallMap<GroupId, GroupCut>) -> Result<(), GroupId> {
     while let Some((group, unmet)) =
         cuts.iter().find_map(|(group, cut)| Some((*group, cut.first_unmet(cuts)?)))
     {

@@ -3,11 +3,11 @@
 //! A whole log counts, because uncommitted entries look like the last acknowledged ones.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use sagedb_base::small::{self, SmallMap};
 use sagedb_types::ids::{GroupId, Index, LogId};
 
 use crate::offline::history::{GroupHistory, LogChunk, Progress};
@@ -40,16 +40,18 @@ pub(crate) struct StoppedReplica {
 pub(crate) fn open(
     directories: &[PathBuf],
     allows_partial: bool,
-) -> anyhow::Result<BTreeMap<GroupId, StoppedReplica>> {
+) -> anyhow::Result<SmallMap<GroupId, StoppedReplica>> {
     let mut found = Vec::new();
     for directory in directories {
         for path in replicas_in(directory).with_context(|| directory.display().to_string())? {
             found.push((check(&path)?, datadir::lock_if_unused(&path)?));
         }
     }
-    found.sort_by_key(|(report, _)| Reverse((is_complete(report), last_entry(report))));
+    small::sort_by_key(&mut found, |(report, _)| {
+        Reverse((is_complete(report), last_entry(report)))
+    });
 
-    let mut best = BTreeMap::new();
+    let mut best = SmallMap::new();
     for (report, lock) in found {
         let dir = report.dir.display().to_string();
         let is_needed = |group: &GroupId| !best.contains_key(group);

@@ -18,13 +18,14 @@ mod salvage;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use sagedb_base::metadata::ClusterMetadata;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::backup::{BACKUP_FORMAT, BackupHeader};
 use sagedb_protocol::settings::Settings;
 use sagedb_types::clock::TimestampMs;
@@ -126,10 +127,10 @@ impl ReplayedState {
 /// # Errors
 /// [`SnapshotTooNew`]; an error of a history; or if some keys belong to a missing group.
 pub(crate) fn recover<H: GroupHistory>(
-    histories: &BTreeMap<GroupId, H>,
+    histories: &SmallMap<GroupId, H>,
     options: RecoveryOptions<'_>,
 ) -> anyhow::Result<RecoveredCluster> {
-    let mut cuts = BTreeMap::new();
+    let mut cuts = SmallMap::new();
     for (group, history) in histories {
         let cut = GroupCut::by_time(history, options.until, options.progress)?;
         if options.until.is_some() && cut.offset_ms.unsigned_abs() > OFFSET_MS_MAX {
@@ -239,7 +240,7 @@ pub(crate) fn recover<H: GroupHistory>(
 
 /// Leaves out the groups that another one has fenced and replaced. They may have come back, and
 /// gone on alone.
-fn drop_replaced(cuts: &mut BTreeMap<GroupId, GroupCut>) {
+fn drop_replaced(cuts: &mut SmallMap<GroupId, GroupCut>) {
     let mut replaced = BTreeSet::new();
     for GroupCut { topology, fenced, .. } in cuts.values() {
         let has_left =

@@ -10,10 +10,9 @@
 //! | a step depends on an index, but the log has no such step of its transaction | that entry |
 //! | a participant has aborted a transaction | the transaction's `Decide` |
 
-use std::collections::BTreeMap;
-
 use keyspace::effect::LogPosition;
 use rustc_hash::FxHashSet;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::{Decision, TxnId, TxnStep};
 use sagedb_protocol::log::Payload;
@@ -49,15 +48,15 @@ struct TxnLog {
 
 /// For each group that has such entries, the first one known to be overwritten. Blocks.
 pub(super) fn find(
-    histories: &BTreeMap<GroupId, impl GroupHistory>,
+    histories: &SmallMap<GroupId, impl GroupHistory>,
     progress: Progress<'_>,
-) -> anyhow::Result<BTreeMap<GroupId, Index>> {
-    let mut logs = BTreeMap::new();
+) -> anyhow::Result<SmallMap<GroupId, Index>> {
+    let mut logs = SmallMap::new();
     for (group, history) in histories {
         logs.insert(*group, TxnLog::read(*group, history, progress)?);
     }
 
-    let mut overwritten = BTreeMap::new();
+    let mut overwritten = SmallMap::new();
     let mut add = |group: GroupId, index: Index| {
         let first = overwritten.entry(group).or_insert(index);
         *first = index.min(*first);

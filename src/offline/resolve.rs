@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::ensure;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, RaftCommand};
 use sagedb_protocol::cross_shard::{Decision, TxnId};
 use sagedb_protocol::moves::replacement::ReplaceStep;
@@ -30,8 +31,8 @@ pub(crate) struct Resolution {
     pub(crate) committed: BTreeSet<TxnId>,
     /// The lost groups.
     fenced: BTreeSet<GroupId>,
-    claims: BTreeMap<GroupId, Arc<Claim>>,
-    moves: BTreeMap<GroupId, Arc<Moves>>,
+    claims: SmallMap<GroupId, Arc<Claim>>,
+    moves: SmallMap<GroupId, Arc<Moves>>,
 }
 
 impl Resolution {

@@ -1,10 +1,10 @@
 //! Truncates the logs of a transfer and a move at every pair of positions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::chunk::Chunk;
 use keyspace::effect::{EffectOp, Predecessors};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, Commit};
 use sagedb_protocol::cross_shard::{Decided, Decision, Prepared, TxnId, TxnStep};
 use sagedb_protocol::log::Entry;
@@ -159,7 +159,7 @@ fn transfer_and_move() -> [TestHistory; 2] {
 }
 
 fn balances(
-    histories: &BTreeMap<GroupId, TestHistory>,
+    histories: &SmallMap<GroupId, TestHistory>,
     memory_max: u64,
 ) -> anyhow::Result<Vec<i64>> {
     let options =
@@ -228,7 +228,7 @@ fn the_overwritten_entries_of_a_deposed_leader_do_not_change_the_total() {
 #[test]
 fn a_missing_group_and_a_wrong_hash_are_errors() {
     let [north, south] = transfer_and_move();
-    let mut histories = BTreeMap::from([(NORTH, north.prefix(0, SETUP))]);
+    let mut histories = SmallMap::from([(NORTH, north.prefix(0, SETUP))]);
     assert_eq!(
         balances(&histories, 0).unwrap_err().to_string(),
         format!("there is no data of {SOUTH}")

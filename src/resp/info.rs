@@ -4,7 +4,7 @@
 //! replicas are those of the whole cluster, as its leaders report them, or of its group on a
 //! cluster port. What isn't known is left out.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::program;
 use sagedb_base::runtime::next_tick;
+use sagedb_base::small::SmallMap;
 use sagedb_platform::{cpu_time, resident_memory, usable_memory};
 use sagedb_scripts::REDIS_VERSION;
 use sagedb_types::deadline::Deadline;
@@ -494,7 +495,7 @@ impl RespServer {
 
         if let Some(groups) = groups {
             // Lookups are counted per process, so a process that leads several groups counts once.
-            let processes: BTreeMap<_, _> =
+            let processes: SmallMap<_, _> =
                 groups.iter().map(|group| (group.lookups.process, group.lookups)).collect();
             fields.extend(fields![
                 "expired_keys": sum(groups.iter().map(|group| group.expired_keys)),

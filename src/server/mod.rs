@@ -31,11 +31,11 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Fuse, join_all, select_all};
+use futures::future::{BoxFuture, Fuse, select_all};
 use parking_lot::Mutex;
 use sagedb_base::limits::VALUE_BYTES_DEFAULT;
 use sagedb_base::program;
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::{Dialer, PeerGate, PeerSecret};
 use sagedb_types::http::DATA_OPENING;

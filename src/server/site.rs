@@ -1,6 +1,5 @@
 //! What a port serves: a router at `/`, and others below paths such as `/shards/shard-1`.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
@@ -8,6 +7,7 @@ use axum::extract::Request;
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
 use parking_lot::RwLock;
+use sagedb_base::small::SmallMap;
 
 use crate::resp::RespServer;
 
@@ -15,7 +15,7 @@ use crate::resp::RespServer;
 #[derive(Clone, Default)]
 pub(super) struct Site {
     /// The routers by their paths. A router can be replaced while the port serves.
-    routers: Arc<RwLock<BTreeMap<String, Router>>>,
+    routers: Arc<RwLock<SmallMap<String, Router>>>,
     redis: Arc<OnceLock<Arc<RespServer>>>,
     /// For a cluster port, the URL of its replica.
     pub(super) replica: Option<Arc<str>>,

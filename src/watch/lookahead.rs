@@ -18,11 +18,11 @@
 //! the search began. A source reports `Departed` only when the move ends, so the search reads each
 //! log up to a point at which no move from its group is pending.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
 use sagedb_base::limits::{WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{ChangePosition, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
@@ -49,7 +49,7 @@ impl Hub {
         wanted: GroupId,
         latest: Index,
     ) -> Result<Index, LookaheadError> {
-        let mut arrivals = BTreeMap::from([(wanted, latest)]);
+        let mut arrivals = SmallMap::from([(wanted, latest)]);
         let mut unread = followed.clone();
 
         while !unread.is_empty() {

@@ -13,7 +13,6 @@
 //!    oldest message that the group has, and skips those that are older than the feed. If the group
 //!    was down at the start, no message waits for it: their predecessors are skipped, too.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -24,6 +23,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::{WATCH_PAUSE, WATCH_SILENCE_MAX, WATCH_WAIT};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{Change, ChangePosition, Event, KeysMoved, WatchBatch, WatchRequest};
 use sagedb_rpc::within;
 use sagedb_types::clock::TimestampMs;
@@ -61,7 +61,7 @@ struct MessageMerge {
     hub: Arc<Hub>,
     channels: Arc<Channels>,
     sink: MessageSink,
-    readers: Mutex<BTreeMap<GroupId, Arc<GroupReader>>>,
+    readers: Mutex<SmallMap<GroupId, Arc<GroupReader>>>,
     /// When [`MessageFeed::start`] returned.
     started: OnceLock<Instant>,
     failure: OnceLock<String>,

@@ -43,7 +43,6 @@ mod watcher;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -57,6 +56,7 @@ use sagedb_base::limits::{
     WATCH_CATCH_UP_BYTES_MAX, WATCH_CATCH_UPS_MAX, WATCH_SILENCE_MAX, WATCH_STEP_BYTES,
     memory_share,
 };
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::selection::Selection;
 use sagedb_protocol::watch::{
     Change, ChangePosition, Filter, Resume, Scope, ServedBy, Since, WatchBatch, WatchRequest,
@@ -131,7 +131,7 @@ pub(crate) struct Followed {
 /// What all watchers share: the source of changes, and a tail for each group.
 pub(crate) struct Hub {
     source: Box<dyn ChangeSource>,
-    feeds: Mutex<BTreeMap<GroupId, Arc<GroupFeed>>>,
+    feeds: Mutex<SmallMap<GroupId, Arc<GroupFeed>>>,
     /// A permit for each byte that watchers buffer while they catch up.
     catch_up_bytes: Arc<Semaphore>,
     /// The number of these permits.

@@ -19,12 +19,13 @@
 //! A watcher of `user:1` alone has one cursor, in north. At entry 43, it moves to entry 13 of
 //! south.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::{WATCH_PAUSE, WATCH_PROGRESS_INTERVAL, WATCH_SILENCE_MAX};
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{
     Change, ChangePosition, Filter, KeysMoved, Resume, Scope, WatchBatch,
 };
@@ -83,7 +84,7 @@ pub struct Watcher {
     /// The positions of [`Watcher::set_target`], until the watcher has reported that it is there.
     target: Vec<(GroupId, ChangePosition)>,
     /// The last position in each group that the watcher has stopped following.
-    former: BTreeMap<GroupId, ChangePosition>,
+    former: SmallMap<GroupId, ChangePosition>,
     /// A group to follow, and the search for its first entry. No cursor advances meanwhile.
     lookahead: Option<(GroupId, AbortOnDropHandle<Result<Index, LookaheadError>>)>,
 }
@@ -139,7 +140,7 @@ impl Watcher {
             retry_at: None,
             has_left: false,
             target: Vec::new(),
-            former: BTreeMap::new(),
+            former: SmallMap::new(),
             lookahead: None,
         }
     }

@@ -11,6 +11,7 @@ pub mod planted;
 pub mod presence;
 pub mod program;
 pub mod runtime;
+pub mod small;
 pub mod socket;
 pub mod text;
 pub mod tls;

@@ -1,10 +1,10 @@
 //! Turns an archive, or the data of stopped nodes, into the lines of a backup.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::ensure;
 use keyspace::redis::names;
+use sagedb_base::small::SmallMap;
 use sagedb_cli::output::{end_progress, key_count, remark};
 use sagedb_cli::progress::ProgressPrinter;
 use sagedb_cli::transfer::backup::NO_KEY_SELECTED;
@@ -100,7 +100,7 @@ fn remark_corruption(RecoveredGroup { name, lost, .. }: &RecoveredGroup) {
 }
 
 /// Says how old the data of these replicas is, and which entries they have lost.
-fn remark_replicas(cluster: &RecoveredCluster, replicas: &BTreeMap<GroupId, StoppedReplica>) {
+fn remark_replicas(cluster: &RecoveredCluster, replicas: &SmallMap<GroupId, StoppedReplica>) {
     for RecoveredGroup { name, clock, .. } in &cluster.groups {
         if *clock == 0 {
             remark(&format!("{name}: it has no writes, so its age is unknown"));

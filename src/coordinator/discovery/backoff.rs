@@ -5,9 +5,10 @@
 //! out (congestion collapse). Instead, the pause after a round grows with the nodes' response
 //! times, and with the number of nodes that it polled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sagedb_base::small::{self, SmallMap};
 use sagedb_types::url::node_of;
 
 /// Polls of this many nodes cause no overload. If they are slow, a fault must be noticed soon.
@@ -19,7 +20,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// How long the last poll of each node took.
 #[derive(Default)]
-pub(super) struct ResponseTimes(BTreeMap<String, Duration>);
+pub(super) struct ResponseTimes(SmallMap<String, Duration>);
 
 impl ResponseTimes {
     /// Records the time until the poll of a member was answered, or failed.
@@ -39,7 +40,7 @@ impl ResponseTimes {
     /// nodes, the pause is (20 - 8) / 4 = 3 medians.
     pub(super) fn backoff(&self, asked: &BTreeSet<String>) -> Duration {
         let mut times: Vec<Duration> = self.0.values().copied().collect();
-        times.sort();
+        small::sort_by(&mut times, Ord::cmp);
         let median = times.get(times.len() / 2).copied().unwrap_or_default();
 
         let nodes: BTreeSet<&str> = asked.iter().map(|url| node_of(url)).collect();

@@ -32,10 +32,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use rustc_hash::FxHashMap;
 use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_base::metadata::MetadataKind;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::Identity;
 use sagedb_rpc::RpcTarget;
 use sagedb_types::deadline::Deadline;

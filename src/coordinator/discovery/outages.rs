@@ -1,15 +1,14 @@
 //! Logs groups that have had no leader for a while.
 
-use std::collections::BTreeMap;
-
 use sagedb_base::logs::outage::{Notice, Outage};
+use sagedb_base::small::SmallMap;
 use sagedb_types::ids::GroupId;
 use tokio::time::Instant;
 
 use crate::coordinator::ring_snapshot::RingSnapshot;
 
 #[derive(Default)]
-pub(crate) struct Outages(BTreeMap<GroupId, Outage>);
+pub(crate) struct Outages(SmallMap<GroupId, Outage>);
 
 impl Outages {
     pub(crate) fn log(&mut self, active: &RingSnapshot) {

@@ -1,8 +1,8 @@
 //! Stops the groups that clients could mistake for a group of the ring: a lost one that has come
 //! back, and a new one that has the URL of a lost one.
 
-use futures::future::join_all;
 use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::{Identity, Request};
 use sagedb_protocol::versions::RESERVATIONS;
 use sagedb_rpc::RpcTarget;

@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX};
 use sagedb_base::logs::Waiting;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::deadline::Deadline;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;

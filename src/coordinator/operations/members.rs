@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use futures::future::join_all;
 use sagedb_base::limits::ASK_TIMEOUT;
+use sagedb_base::runtime::join_all;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;
 use sagedb_types::http::GroupBody;

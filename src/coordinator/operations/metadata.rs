@@ -8,10 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
-use sagedb_base::runtime;
+use sagedb_base::runtime::{self, join_all};
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_protocol::versions::NEWEST;
 use sagedb_types::deadline::Deadline;

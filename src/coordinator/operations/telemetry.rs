@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_types::deadline::Deadline;
 use sagedb_types::http::telemetry::TelemetryBody;
@@ -32,7 +33,7 @@ pub(crate) async fn gather(
     let Ok(ring) = dispatcher.ring.active() else { return body };
 
     // Any replica answers for its process, but some may not be open.
-    let mut targets = BTreeMap::new();
+    let mut targets = SmallMap::new();
     for group in &ring.groups {
         for member in group.members() {
             let node = node_of(&member.url);

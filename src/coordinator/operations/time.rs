@@ -1,7 +1,7 @@
 //! Steps the time of all groups forward, on an operator's request.
 
-use futures::future::join_all;
 use sagedb_base::limits::CLOCKS_OFF_AFTER_MS;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::TimeStep;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;

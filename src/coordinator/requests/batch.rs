@@ -1,11 +1,11 @@
 //! Batches: sends each group its operations in parallel, one request per group. If a group fails,
 //! only the operations on its keys fail.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::{Batched, BatchedOp, WriteRequest, Written};
 use sagedb_types::deadline::Deadline;
@@ -29,7 +29,7 @@ pub(crate) async fn batch(
     results.resize_with(ops.len(), || None);
 
     // The last position of each group, because a group may be asked twice.
-    let mut positions: BTreeMap<Arc<str>, Index> = BTreeMap::new();
+    let mut positions: SmallMap<Arc<str>, Index> = SmallMap::new();
     let mut record_position = |at: &GroupIndex| {
         let last = positions.entry(Arc::clone(&at.group)).or_default();
         *last = at.index.max(*last);
@@ -39,7 +39,7 @@ pub(crate) async fn batch(
     let mut left: Vec<(usize, Op)> = ops.into_iter().enumerate().collect();
     while !left.is_empty() {
         let active = coordinator.dispatcher.ring.active_by(deadline).await?;
-        let mut by_group: BTreeMap<GroupId, (Vec<usize>, Vec<Op>)> = BTreeMap::new();
+        let mut by_group: SmallMap<GroupId, (Vec<usize>, Vec<Op>)> = SmallMap::new();
         let share = left.len().div_ceil(active.groups.len());
         for (number, op) in left.drain(..) {
             let group = active.owner(op.key()).id;

@@ -1,13 +1,14 @@
 //! `FLUSHDB` and `FLUSHALL`, as a cross-shard transaction that locks whole databases
 //! (`docs/decisions/transactions.md`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names::{self, DATABASES};
 use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, ROUTE_PAUSE_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{CatalogChange, Work};
 use sagedb_protocol::output::Output;
 use sagedb_types::deadline::Deadline;
@@ -117,7 +118,7 @@ async fn commit(
     // The lock of the deciding group orders concurrent flushes, so that they can't deadlock.
     let (deciding, others) = participants.split_at(1);
     for groups in [deciding, others] {
-        let mut steps = BTreeMap::new();
+        let mut steps = SmallMap::new();
         for &(group, owner_since) in groups {
             let work = Work::Flush { owner_since, catalog: catalog.clone() };
             steps.insert(group, GroupStep { lock: lock.clone(), work });

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::kv::{Acks, GetAll, ReadAll, Written};
 use sagedb_protocol::output::Output;
 use sagedb_types::clock::TimestampMs;
@@ -81,7 +82,7 @@ async fn read_rounds(
     keys: &BTreeSet<&Key>,
     deadline: Deadline,
 ) -> Result<Option<KeySnapshot>, Error> {
-    let mut groups: BTreeMap<GroupId, (&Arc<GroupView>, Vec<Key>)> = BTreeMap::new();
+    let mut groups: SmallMap<GroupId, (&Arc<GroupView>, Vec<Key>)> = SmallMap::new();
     for &key in keys {
         let group = active.owner(key);
         let (_, own) = groups.entry(group.id).or_insert_with(|| (group, Vec::new()));

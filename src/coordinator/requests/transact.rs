@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sagedb_base::limits::TXN_READ_BYTES_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::cross_shard::{TxnKey, Work, WorkResult};
 use sagedb_protocol::kv::Written;
@@ -131,7 +132,7 @@ async fn scatter<T: Clone>(
         return Ok(Ok(Vec::new()));
     }
 
-    let mut groups: BTreeMap<GroupId, (Vec<u16>, Vec<T>)> = BTreeMap::new();
+    let mut groups: SmallMap<GroupId, (Vec<u16>, Vec<T>)> = SmallMap::new();
     for (number, entry) in (0..).zip(list) {
         let (numbers, entries) = groups.entry(transaction.group_of(key_of(entry))).or_default();
         numbers.push(number);
@@ -145,7 +146,7 @@ async fn scatter<T: Clone>(
 
     // A group counts positions within its own share. The client needs those in the whole list.
     let mut outcomes = Vec::new();
-    let mut failures = BTreeMap::new();
+    let mut failures = SmallMap::new();
     for (group, (numbers, _)) in groups {
         match results.remove(&group) {
             Some(WorkResult::Txn(Ok(outcome))) => outcomes.push((numbers, outcome)),

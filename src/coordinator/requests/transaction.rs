@@ -15,7 +15,7 @@
 //! another attempt if that can help. For example, if a later step has found an undeclared key
 //! locked, the next attempt declares that key, and so may wait for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,6 +30,7 @@ use sagedb_base::limits::{REQUEST_TIMEOUT_MAX, ROUTE_PAUSE_MAX};
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence::{self, ClientLeft, PresenceLease};
 use sagedb_base::runtime;
+use sagedb_base::small::{self, SmallMap};
 use sagedb_protocol::cross_shard::{
     Holder, Phase, StepReply, Subtxn, TxnId, TxnKey, TxnMessage, TxnOperation, Work, WorkResult,
 };
@@ -123,7 +124,7 @@ impl<'a> TxnRetries<'a> {
     pub(super) async fn begin(&self) -> Result<TxnAttempt, Error> {
         let mut ring = self.dispatcher.ring.active_by(self.deadline).await?;
         loop {
-            let mut declared: BTreeMap<GroupId, BTreeSet<Key>> = BTreeMap::new();
+            let mut declared: SmallMap<GroupId, BTreeSet<Key>> = SmallMap::new();
             for key in &self.keys {
                 declared.entry(ring.owner(key).id).or_default().insert(key.clone());
             }
@@ -135,7 +136,7 @@ impl<'a> TxnRetries<'a> {
             // The group of the hot key decides, or else the one with the lowest id.
             let hot_group = self.hot_key.as_ref().map(|key| ring.owner(key).id);
             let mut groups: Vec<GroupId> = declared.keys().copied().collect();
-            groups.sort_by_key(|group| Some(*group) != hot_group);
+            small::sort_by_key(&mut groups, |group| Some(*group) != hot_group);
 
             match self.begin_in(&ring, groups).await? {
                 Begun::Attempt(attempt) => return Ok(TxnAttempt { declared, ..*attempt }),
@@ -171,7 +172,7 @@ impl<'a> TxnRetries<'a> {
             renewer: Renewer::start(dispatcher, Holder::Txn(id), REQUEST_TIMEOUT_MAX),
             key: self.key.clone(),
             timeout_ms: self.timeout_ms,
-            subtxns: BTreeMap::new(),
+            subtxns: SmallMap::new(),
             has_effects: false,
             is_trial: false,
             follows_waiting_writes: false,
@@ -179,11 +180,11 @@ impl<'a> TxnRetries<'a> {
             ts: None,
             instant: 0,
             now_us: 0,
-            times: BTreeMap::new(),
+            times: SmallMap::new(),
             ring: Arc::clone(ring),
             deciding,
             slot,
-            declared: BTreeMap::new(),
+            declared: SmallMap::new(),
             deadline,
         })))
     }
@@ -247,10 +248,10 @@ pub(super) struct TxnAttempt {
     /// The client's idempotency key.
     key: Option<TxnKey>,
     /// The declared keys that are not locked yet.
-    pub(super) declared: BTreeMap<GroupId, BTreeSet<Key>>,
+    pub(super) declared: SmallMap<GroupId, BTreeSet<Key>>,
     /// The groups that were sent a step, and their subtransactions once they have replied, unless
     /// they have aborted.
-    subtxns: BTreeMap<GroupId, Option<Subtxn>>,
+    subtxns: SmallMap<GroupId, Option<Subtxn>>,
     has_effects: bool,
     is_trial: bool,
     /// Whether the first step follows the earlier writes that wait for its keys in each group, and
@@ -265,7 +266,7 @@ pub(super) struct TxnAttempt {
     /// The time at which the last step has executed, in microseconds of the deciding group's time.
     pub(super) now_us: u64,
     /// The time of each group that has replied, and the instant to which that time belongs.
-    times: BTreeMap<GroupId, (u32, TimeSample)>,
+    times: SmallMap<GroupId, (u32, TimeSample)>,
     timeout_ms: u32,
     pub(super) deadline: Deadline,
 }
@@ -330,9 +331,9 @@ impl TxnAttempt {
     /// wait for a lock.
     pub(super) async fn step(
         &mut self,
-        mut steps: BTreeMap<GroupId, GroupStep>,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
-        let mut results = BTreeMap::new();
+        mut steps: SmallMap<GroupId, GroupStep>,
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
+        let mut results = SmallMap::new();
         let is_first = self.subtxns.is_empty();
 
         // All transactions lock their groups in descending order, so they can't deadlock.
@@ -365,7 +366,8 @@ impl TxnAttempt {
             replies.into_iter().map(|(group, reply)| (group, self.accept(group, reply))).collect();
 
         // A group that has failed for another reason can't validate, so its failure comes first.
-        accepted.sort_by_key(
+        small::sort_by_key(
+            &mut accepted,
             |(_, result)| matches!(result, Err(TxnStop::Aborted(abort)) if abort.reveals_values()),
         );
         for (group, result) in accepted {
@@ -490,7 +492,7 @@ impl TxnAttempt {
         output: impl FnOnce(Vec<GroupIndex>) -> Output,
     ) -> Result<Written, TxnStop> {
         // Lock the declared keys that no step has locked yet.
-        if let Err(stop) = self.step(BTreeMap::new()).await {
+        if let Err(stop) = self.step(SmallMap::new()).await {
             return Err(self.abort(stop));
         }
 

@@ -6,12 +6,12 @@
 //! leader is asked at the same time, and sends its changes only if the follower is late. If the
 //! leader no longer has the changes, [`ChangeSource::read_old`] also asks the other members.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{READ_ATTEMPT_MIN, ROUTE_PAUSE_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{
     ChangePosition, Filter, Scope, ServedBy, WatchBatch, WatchRequest, WatchedGroup,
 };
@@ -80,7 +80,7 @@ fn watched(active: &RingSnapshot) -> Option<Vec<WatchedGroup>> {
 pub(crate) struct Groups {
     dispatcher: Arc<Dispatcher>,
     /// All groups that were watched, including those that have left the ring.
-    known: Mutex<BTreeMap<GroupId, Arc<GroupView>>>,
+    known: Mutex<SmallMap<GroupId, Arc<GroupView>>>,
 }
 
 impl Groups {

@@ -10,10 +10,11 @@
 //!
 //! The followers count the bytes, because the leader's kernel accepts them even if they are lost.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use sagedb_base::limits::STALL_TIMEOUT;
+use sagedb_base::small::SmallMap;
 use sagedb_types::ids::{Index, NodeId};
 
 use crate::raft::leadership::Step;
@@ -31,7 +32,7 @@ const PROGRESS_BYTES: u64 = 4096;
 pub(super) struct StallDetector {
     /// The last entry of the log at several times, unless it is applied. Oldest first.
     pending: VecDeque<(Index, Time)>,
-    starving: BTreeMap<NodeId, Starving>,
+    starving: SmallMap<NodeId, Starving>,
     stalled_at: Option<Time>,
 }
 

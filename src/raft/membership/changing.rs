@@ -8,9 +8,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use sagedb_base::limits::{ASK_TIMEOUT, DIAL_TIMEOUT};
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_protocol::versions;

@@ -11,11 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::impls::BasicNode;
 use sagedb_base::limits::{DIAL_TIMEOUT, REQUEST_TIMEOUT_MAX};
 use sagedb_base::logs::Waiting;
+use sagedb_base::runtime::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::peer::{Identity, Request, Response};
 use sagedb_protocol::versions;
@@ -232,7 +233,7 @@ impl Replica {
     /// A group is founded only after each founder has had answers from all others. So any of them
     /// can be the first leader.
     fn agree_on_time(&self, sent: ClockReading, answers: &[TimedAnswer]) {
-        let mut founders = BTreeMap::new();
+        let mut founders = SmallMap::new();
         for TimedAnswer { identity, received } in answers {
             let Ok(Identity { member, founding_ms: Some(wall_ms), .. }) = identity else { return };
             founders.insert(member.node, (*wall_ms, *received));

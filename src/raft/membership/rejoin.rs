@@ -12,9 +12,9 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use sagedb_base::limits::DIAL_TIMEOUT;
 use sagedb_base::logs::Waiting;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;

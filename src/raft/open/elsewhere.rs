@@ -4,11 +4,11 @@
 //! vote for two leaders in one term, and the group could lose acknowledged writes. So a replica
 //! starts only at the URL that its log has for it, unless the operator confirms that it has moved.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use sagedb_base::knobs;
 use sagedb_base::limits::DIAL_TIMEOUT;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::log::{Membership, Payload};
 use sagedb_rpc::Dialer;
 use sagedb_types::ids::{Index, NodeId};
@@ -59,7 +59,7 @@ pub(crate) async fn check(
 
     // The group has not committed the move yet, so the URLs in the log can't be trusted.
     if logged.iter().any(|logged| logged != url) {
-        addresses.replace(Some(BTreeMap::from([(node, url.clone())])));
+        addresses.replace(Some(SmallMap::from([(node, url.clone())])));
     }
     Ok(())
 }

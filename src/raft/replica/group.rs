@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardToLeader;
 use parking_lot::Mutex;
 use sagedb_base::limits::{DIAL_TIMEOUT, MEMBERS_MAX};
+use sagedb_base::runtime::join_all;
+use sagedb_base::small;
 use sagedb_rpc::Dialer;
 use sagedb_types::error::Error;
 use sagedb_types::ids::{GroupId, NodeId, Term};
@@ -275,7 +276,7 @@ impl RaftGroup {
             Some(Member { node, url: self.addresses.url(node)? })
         });
         let mut members: Vec<Member> = reachable.collect();
-        members.sort_by(|a, b| a.url.cmp(&b.url));
+        small::sort_by(&mut members, |a, b| a.url.cmp(&b.url));
         members
     }
 

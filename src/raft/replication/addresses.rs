@@ -1,10 +1,10 @@
 //! The URLs of the members of a group.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
+use sagedb_base::small::SmallMap;
 use sagedb_types::ids::NodeId;
 
 use crate::raft::adapter::state_machine::Raft;
@@ -24,7 +24,7 @@ type ServerMetrics =
 pub(crate) struct Addresses {
     configured: Arc<OnceLock<ServerMetrics>>,
     /// `None` unless this replica has moved.
-    found: Arc<Mutex<Option<BTreeMap<NodeId, String>>>>,
+    found: Arc<Mutex<Option<SmallMap<NodeId, String>>>>,
 }
 
 impl Addresses {
@@ -34,7 +34,7 @@ impl Addresses {
     }
 
     /// Uses these URLs instead of the configured ones, or the configured ones again.
-    pub(crate) fn replace(&self, found: Option<BTreeMap<NodeId, String>>) {
+    pub(crate) fn replace(&self, found: Option<SmallMap<NodeId, String>>) {
         *self.found.lock() = found;
     }
 

@@ -10,13 +10,13 @@
 //!
 //! `raft::tasks::leadership` checks each member regularly ([`Peer::check`]).
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use sagedb_base::limits::{DIAL_TIMEOUT, KEEP_ALIVE_INTERVAL, SILENCE_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Lane, Pong, Request, Response};
 use sagedb_rpc::{CallError, Caller, Dialer, FrameReceiver, FrameSender, RpcTarget};
 use sagedb_types::deadline::Deadline;
@@ -39,7 +39,7 @@ const CHECK_TIMEOUT: Duration = SILENCE_MAX.saturating_add(KEEP_ALIVE_INTERVAL.s
 const ROLLBACK_REPORT_TIME: Duration = Duration::from_secs(10 * 60);
 
 /// The shared connections of this process, by the URL of the other node.
-static SHARED: ProcessLocal<Mutex<BTreeMap<String, Weak<Caller>>>> =
+static SHARED: ProcessLocal<Mutex<SmallMap<String, Weak<Caller>>>> =
     ProcessLocal::new(Mutex::default);
 
 /// Both halves of a stream.
@@ -48,7 +48,7 @@ pub(crate) type OpenStream = (FrameSender, FrameReceiver);
 /// The other members, as one replica reaches them.
 pub(crate) struct Peers {
     local: Arc<Local>,
-    known: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    known: Mutex<SmallMap<NodeId, Arc<Peer>>>,
 }
 
 /// What the connections need to know about this replica.

@@ -4,7 +4,6 @@
 //! its own snapshot and verifies every byte before it passes the file to Raft. Neither side holds
 //! more than a few chunks in memory.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use openraft::storage::Snapshot as RaftSnapshot;
 use parking_lot::Mutex;
 use sagedb_base::limits::{APPEND_ENTRIES_MAX, SNAPSHOT_CHUNK_BYTES, STALL_TIMEOUT};
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::log::StoredMembership;
 use sagedb_protocol::peer::{SnapshotHeader, SnapshotReply};
 use sagedb_rpc::{FrameReceiver, FrameSender, from_frame, to_frame};
@@ -43,7 +43,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotSends {
     /// The followers that still need the log after their snapshot, and its last entry.
-    needs_log: Arc<Mutex<BTreeMap<NodeId, Index>>>,
+    needs_log: Arc<Mutex<SmallMap<NodeId, Index>>>,
     /// A follower has caught up when it lacks no more entries than this.
     lag_max: u64,
     /// The number of snapshots that the leader began to send.

@@ -1,9 +1,9 @@
 //! The results of divergence checks between this replica and the others.
 
-use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use parking_lot::Mutex;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::Checkpoints;
 use sagedb_types::ids::{Index, NodeId};
 use sagedb_types::ring::topology::Member;
@@ -28,7 +28,7 @@ struct CheckResults {
     /// The newest index at which a majority agreed with this replica.
     agreed: Option<Index>,
     /// The members whose state differs from this replica's, and where.
-    differing: BTreeMap<NodeId, Difference>,
+    differing: SmallMap<NodeId, Difference>,
 }
 
 impl DivergenceCheck {

@@ -22,13 +22,14 @@
 //!
 //! All times are by [`Clock::steady_ms`], which can't be set and counts a suspend.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use sagedb_base::invariant;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::log::Payload;
 use sagedb_protocol::peer::{Append, AppendReply, Confirmation};
 use sagedb_types::clock::Clock;
@@ -65,7 +66,7 @@ struct LeaseState {
 struct Leadership {
     vote: Vote,
     /// For each follower, when the newest message that it has acknowledged was sent.
-    acknowledged_ms: BTreeMap<NodeId, u64>,
+    acknowledged_ms: SmallMap<NodeId, u64>,
     /// The last membership entry in any message.
     sent_membership: Index,
 }
@@ -113,7 +114,7 @@ impl LeaderLease {
             return;
         }
         state.leadership =
-            Some(Leadership { vote, acknowledged_ms: BTreeMap::new(), sent_membership: 0 });
+            Some(Leadership { vote, acknowledged_ms: SmallMap::new(), sent_membership: 0 });
 
         // Wait for older leases to end (rule 2), unless the last leader has left none (rule 5).
         let is_released = match (state.released_by, last) {

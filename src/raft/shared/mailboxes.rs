@@ -8,7 +8,7 @@
 //! A node that is merely slow loses nothing by this. Its commands keep their places, and all of
 //! them are served again when its acknowledgement arrives.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use sagedb_base::knobs;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::blocking::{MailboxId, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::Output;
@@ -40,7 +41,7 @@ const MEMORY_DIVISOR: u64 = 16;
 /// One mailbox for each poller.
 #[derive(Debug)]
 pub(crate) struct Mailboxes {
-    open: Mutex<BTreeMap<PollerId, Mailbox>>,
+    open: Mutex<SmallMap<PollerId, Mailbox>>,
     /// The capacity of each, in bytes.
     capacity: u64,
     /// Whether the process is about to stop. No node is ready then.

@@ -13,11 +13,11 @@
 //! member, like a replica with corrupt data (`raft::membership::rejoin`). See
 //! `docs/decisions/replication.md`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Checkpoint, Checkpoints, Request, Response};
 use sagedb_rpc::{Caller, RpcTarget};
 use sagedb_types::deadline::Deadline;
@@ -45,7 +45,7 @@ pub(crate) async fn run(
 ) {
     let mut ticks = tokio::time::interval(COMPARE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut callers = BTreeMap::new();
+    let mut callers = SmallMap::new();
     // The newest checkpoint that all other members had, too, and these members.
     let mut last_agreed: Option<(Checkpoint, Vec<Member>)> = None;
 
@@ -87,8 +87,8 @@ async fn exchange_checkpoints(
     group: &RaftGroup,
     mine: &Checkpoints,
     members: &[Member],
-    callers: &mut BTreeMap<Member, Caller>,
-) -> BTreeMap<NodeId, Checkpoints> {
+    callers: &mut SmallMap<Member, Caller>,
+) -> SmallMap<NodeId, Checkpoints> {
     // Keep one caller for each current member.
     callers.retain(|member, _| members.contains(member));
     for member in members {

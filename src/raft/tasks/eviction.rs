@@ -7,13 +7,14 @@
 //! minus the least that everything else has lately needed, apart from such retained memory. The
 //! replicas of a process share the budget.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use keyspace::redis::names;
 use parking_lot::Mutex;
 use sagedb_base::limits::CLOCK_OFFSET_MS_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_types::clock::TimestampMs;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::host::{self, ProcessLocal};
@@ -46,7 +47,7 @@ const VICTIMS_MAX: usize = 8192;
 const JOB_VICTIMS_MAX: usize = 512;
 
 /// The maps of all replicas in this process.
-static MAPS: ProcessLocal<Mutex<BTreeMap<NodeId, Usage>>> = ProcessLocal::new(Mutex::default);
+static MAPS: ProcessLocal<Mutex<SmallMap<NodeId, Usage>>> = ProcessLocal::new(Mutex::default);
 
 #[derive(Clone, Copy, Debug)]
 struct Usage {

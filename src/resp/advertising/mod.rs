@@ -12,7 +12,7 @@ mod cluster;
 mod events;
 mod sentinel;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use sagedb_base::presence::Presence;
+use sagedb_base::small::SmallMap;
 use sagedb_base::socket::SocketProbe;
 use sagedb_scripts::sha1;
 use sagedb_types::ids::GroupId;
@@ -96,7 +97,7 @@ pub(super) struct Advertiser {
     /// The names by which clients know the master.
     names: Mutex<BTreeSet<String>>,
     /// The nodes that don't respond, by URL, and since when.
-    silent_since: Mutex<BTreeMap<String, Instant>>,
+    silent_since: Mutex<SmallMap<String, Instant>>,
     /// Whether the log has named the cluster ports.
     has_advised: AtomicBool,
 }

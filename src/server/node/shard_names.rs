@@ -12,8 +12,8 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use anyhow::Context;
-use futures::future::join_all;
 use sagedb_base::limits::{DIAL_TIMEOUT, GROUPS_MAX};
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::{Request, Response};
 use sagedb_rpc::{Caller, Dialer, RpcTarget};
 use sagedb_types::deadline::Deadline;

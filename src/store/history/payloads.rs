@@ -5,10 +5,11 @@
 //! only values of its own size. A recent payload is spared, or a single large one would be dropped
 //! before its watchers could read it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 
 use keyspace::invariants::subtract;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::watch::{Change, ChangePosition};
 use sagedb_types::ids::Index;
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ pub(super) struct PayloadClass {
 
 #[derive(Debug, Default)]
 pub(super) struct Payloads {
-    queues: BTreeMap<PayloadClass, PayloadQueue>,
+    queues: SmallMap<PayloadClass, PayloadQueue>,
     /// The first entry from which no payload was dropped.
     complete_from: Index,
     /// The size of all payloads that were ever taken.

@@ -3,6 +3,8 @@
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use sagedb_base::small;
+
 use crate::store::disk::{Disk, FileStream};
 use crate::store::snapshot::format::Header;
 use crate::store::snapshot::read::{self, SnapshotElement};
@@ -18,7 +20,7 @@ pub type Inspected = (PathBuf, Result<Header, SnapshotError>);
 pub fn inspect(disk: &dyn Disk, dir: &Path) -> Result<Vec<Inspected>, SnapshotError> {
     let named = |path: PathBuf| Some((position_in_name(&path)?, path));
     let mut found: Vec<_> = disk.list(dir)?.into_iter().filter_map(named).collect();
-    found.sort();
+    small::sort_by(&mut found, Ord::cmp);
 
     let mut inspected = Vec::with_capacity(found.len());
     for (position, path) in found {

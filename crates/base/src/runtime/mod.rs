@@ -1,4 +1,4 @@
-//! Raft's own threads, [`spawn`], [`next_tick`] and [`when_woken`].
+//! Raft's own threads, [`spawn`], [`join_all`], [`next_tick`] and [`when_woken`].
 //!
 //! A server has two Tokio runtimes. The main one serves clients, and executes their commands. The
 //! other one runs openraft and the connections between the replicas of a group. No code of a client
@@ -9,6 +9,7 @@
 
 pub mod batch_window;
 pub mod cpu_pressure;
+mod join;
 mod ticks;
 
 use std::cell::Cell;
@@ -25,6 +26,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 
+pub use self::join::{JoinAll, join_all};
 pub use self::ticks::next_tick;
 
 static RAFT: OnceLock<Handle> = OnceLock::new();

@@ -9,9 +9,8 @@
 //! 4. No group has a claim: begin a new ring.
 //! 5. A ring is unfinished: complete it.
 
-use std::collections::BTreeMap;
-
 use sagedb_base::limits::VNODES_DEFAULT;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::{Action, Outcome, Refusal};
 use sagedb_protocol::peer::Identity;
 use sagedb_types::ids::ClusterId;
@@ -77,8 +76,8 @@ pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
     let reports = view.reports();
 
     // The newest topology of each active ring, and the rings that are only claimed.
-    let mut active = BTreeMap::new();
-    let mut claimed = BTreeMap::new();
+    let mut active = SmallMap::new();
+    let mut claimed = SmallMap::new();
     for group in reports.values() {
         let Some(topology) = group.claim.as_ref().map(|claim| &claim.topology) else { continue };
         if let Err(reason) = topology::check(topology) {
@@ -114,7 +113,7 @@ pub(crate) fn next_claim_step(view: &ClaimView) -> ClaimStep {
 /// Adopts an active ring, or a newer topology of the one that is served. `None` if there is none.
 fn adopt(
     view: &ClaimView,
-    active: &BTreeMap<ClusterId, &Topology>,
+    active: &SmallMap<ClusterId, &Topology>,
     reports: &Reports,
 ) -> Option<ClaimStep> {
     let mut rings: Vec<&Topology> = active.values().copied().collect();

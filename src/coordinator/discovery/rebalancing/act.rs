@@ -1,11 +1,12 @@
 //! Executes the steps that [`super::decide`] chooses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sagedb_base::limits::ASK_TIMEOUT;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::{Incoming, Ranges};
 use sagedb_types::deadline::Deadline;
@@ -28,9 +29,9 @@ use crate::retry::RequestKind;
 pub(crate) struct Rebalancing {
     dispatcher: Arc<Dispatcher>,
     /// The moves that this coordinator executes, by target.
-    moves: BTreeMap<GroupId, (Move, AbortOnDropHandle<()>)>,
+    moves: SmallMap<GroupId, (Move, AbortOnDropHandle<()>)>,
     /// Its other proposals, by group.
-    proposals: BTreeMap<GroupId, AbortOnDropHandle<()>>,
+    proposals: SmallMap<GroupId, AbortOnDropHandle<()>>,
     copies: Copies,
 }
 
@@ -38,8 +39,8 @@ impl Rebalancing {
     pub(crate) fn new(dispatcher: Arc<Dispatcher>) -> Self {
         Self {
             dispatcher,
-            moves: BTreeMap::new(),
-            proposals: BTreeMap::new(),
+            moves: SmallMap::new(),
+            proposals: SmallMap::new(),
             copies: Copies::default(),
         }
     }
@@ -108,12 +109,12 @@ impl Rebalancing {
 
 /// The copies of all coordinators, by target, and when each made progress.
 #[derive(Default)]
-struct Copies(BTreeMap<GroupId, (Incoming, Instant)>);
+struct Copies(SmallMap<GroupId, (Incoming, Instant)>);
 
 impl Copies {
     /// Updates the progress of all copies, and returns how long each has been idle. Only targets
     /// that were just polled are included, because an older report can't show progress.
-    fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> BTreeMap<GroupId, Duration> {
+    fn idle(&mut self, reports: &Reports, asked: &BTreeSet<String>) -> SmallMap<GroupId, Duration> {
         let progress = reports.iter().filter_map(|(target, report)| {
             let copy = report.moves.incoming.clone()?;
             let since = match self.0.get(target) {
@@ -191,7 +192,7 @@ mod tests {
         assert_eq!(copies.idle(&reports, &asked)[&target], Duration::ZERO);
         let pause = Duration::from_secs(10);
         tokio::time::advance(pause).await;
-        assert_eq!(copies.idle(&reports, &BTreeSet::new()), BTreeMap::new());
+        assert_eq!(copies.idle(&reports, &BTreeSet::new()), SmallMap::new());
         assert_eq!(copies.idle(&reports, &asked)[&target], pause);
     }
 }

@@ -13,13 +13,14 @@
 //!
 //! [`super`] has an example.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use keyspace::slot::SLOTS;
 use rustc_hash::FxHashSet;
 use sagedb_base::knobs;
 use sagedb_base::limits::MEMBERS_MAX;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::moves::replacement::ReplaceStep;
 use sagedb_protocol::moves::{HandedOver, Incoming, MoveStep, Ranges};
@@ -54,7 +55,7 @@ pub(crate) struct RebalanceView<'a> {
     pub(crate) planned: &'a Ring,
     pub(crate) reports: &'a Reports,
     /// For how long the copies of other coordinators have made no progress, by target.
-    pub(crate) idle_copies: BTreeMap<GroupId, Duration>,
+    pub(crate) idle_copies: SmallMap<GroupId, Duration>,
 }
 
 /// A step towards the planned ring.
@@ -395,7 +396,7 @@ mod tests {
 
     fn steps(topology: &Topology, reports: &Reports) -> Vec<RebalanceStep> {
         let planned = &Ring::of(topology);
-        let idle_copies = BTreeMap::new();
+        let idle_copies = SmallMap::new();
         next_rebalance_steps(&RebalanceView { topology, planned, reports, idle_copies })
     }
 
@@ -509,7 +510,7 @@ mod tests {
         reports.get_mut(&target).expect("a shard").moves.incoming = Some(copy);
         let steps = |reports: &Reports, idle| {
             let planned = &Ring::of(&topology);
-            let idle_copies = BTreeMap::from([(target, idle)]);
+            let idle_copies = SmallMap::from([(target, idle)]);
             next_rebalance_steps(&RebalanceView {
                 topology: &topology,
                 planned,

@@ -1,8 +1,7 @@
 //! The problems of a machine. Each is reported once, however many replicas the machine has.
 
-use std::collections::BTreeMap;
-
 use sagedb_base::limits::SLOW_SYNC;
+use sagedb_base::small::SmallMap;
 use sagedb_rpc::SECRET_MISMATCH;
 use sagedb_types::http::members::NO_REPLICA;
 use sagedb_types::http::{
@@ -20,7 +19,7 @@ use crate::coordinator::operations::problems::voters::{
 pub(super) const CERTIFICATE_EXPIRED: &str = "certificate expired";
 
 /// The members of all groups, by the URL of their process.
-pub(super) struct NodeReports<'a>(BTreeMap<&'a str, NodeReport<'a>>);
+pub(super) struct NodeReports<'a>(SmallMap<&'a str, NodeReport<'a>>);
 
 #[derive(Default)]
 struct NodeReport<'a> {
@@ -31,7 +30,7 @@ struct NodeReport<'a> {
 
 impl<'a> NodeReports<'a> {
     pub(super) fn new(groups: &'a [GroupBody]) -> Self {
-        let mut nodes = BTreeMap::<_, NodeReport<'_>>::new();
+        let mut nodes = SmallMap::<_, NodeReport<'_>>::new();
         for group in groups {
             for replica in &group.replicas {
                 nodes.entry(node_of(&replica.url)).or_default().responding.push((group, replica));

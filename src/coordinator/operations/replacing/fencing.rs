@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use futures::future::join_all;
 use keyspace::redis::names;
 use sagedb_base::limits::ROUTE_PAUSE_MAX;
 use sagedb_base::metadata::{ClusterMetadata, MetadataKind};
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::backup::version_base;
 use sagedb_protocol::command::Action;
 use sagedb_protocol::cross_shard::{Decision, TxnId};

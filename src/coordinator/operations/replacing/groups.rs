@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
 use sagedb_base::limits::{ASK_TIMEOUT, ROUTE_PAUSE_MAX};
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::peer::Identity;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::error::Error;

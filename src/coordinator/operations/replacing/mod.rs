@@ -16,7 +16,7 @@ mod groups;
 
 use std::sync::Arc;
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
 use sagedb_protocol::command::{Action, Outcome};
 use sagedb_protocol::moves::replacement::{
     Findings, Holdings, Inquiry, ReplaceStep, lost_ranges, moves_to_lost,

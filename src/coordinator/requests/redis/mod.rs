@@ -35,7 +35,6 @@ mod split;
 mod summaries;
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
 use std::slice;
 use std::sync::Arc;
 
@@ -52,6 +51,7 @@ use sagedb_base::limits::{
 };
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::runtime::boxed_in_place;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::output::{Output, PipelineReply};
 use sagedb_protocol::redis::{Invocation, Pipeline, RedisClient, Unit, UnitResult};
 use sagedb_protocol::versions::ORDERED_PIPELINES;
@@ -223,7 +223,7 @@ impl Router {
         units: &[Unit],
     ) -> Replies {
         // Collect units by group, up to the first that is cross-shard or must keep its order.
-        let mut groups: BTreeMap<GroupId, (Key, Vec<usize>)> = BTreeMap::new();
+        let mut groups: SmallMap<GroupId, (Key, Vec<usize>)> = SmallMap::new();
         let mut are_independent = true;
         for (index, unit) in units.iter().enumerate() {
             let Route { group: Some((group, key)), is_independent } =

@@ -5,7 +5,6 @@
 //! slow, or whose key has moved. Each client without a reply then sends its own request.
 //! That also happens if the request is dropped, because one of its clients has [left](presence).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keyspace::command::Run;
@@ -14,6 +13,7 @@ use parking_lot::Mutex;
 use sagedb_base::limits::REQUEST_TIMEOUT_DEFAULT;
 use sagedb_base::presence::{self, ClientLeft, Presence};
 use sagedb_base::runtime::boxed_in_place;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::command::ClientWrite;
 use sagedb_protocol::kv::WriteRequest;
 use sagedb_protocol::output::PipelineReply;
@@ -61,7 +61,7 @@ struct Sharer {
 
 pub(super) struct Multiplexer {
     dispatcher: Arc<Dispatcher>,
-    open: Mutex<BTreeMap<GroupId, Vec<OpenRequest>>>,
+    open: Mutex<SmallMap<GroupId, Vec<OpenRequest>>>,
     /// Counts the clients that wait for a reply: each holds a clone.
     busy: Arc<()>,
 }

@@ -18,6 +18,7 @@ use sagedb_base::limits::{
 use sagedb_base::planted::{self, Bug};
 use sagedb_base::presence;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::blocking::{Cancel, MailboxId, Park, Parked, Poll, Polled, PollerId};
 use sagedb_protocol::kv::Written;
 use sagedb_protocol::output::PipelineReply;
@@ -49,9 +50,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// The parked commands of a coordinator.
 pub(super) struct Parker {
     dispatcher: Arc<Dispatcher>,
-    pollers: Mutex<BTreeMap<GroupId, Poller>>,
+    pollers: Mutex<SmallMap<GroupId, Poller>>,
     /// When the session with each group was last renewed.
-    renewed: Mutex<BTreeMap<GroupId, Instant>>,
+    renewed: Mutex<SmallMap<GroupId, Instant>>,
     created: Instant,
 }
 

@@ -4,8 +4,6 @@
 //! the commands on that key. In a second round, it checks the stamps. If no key has changed, all
 //! replies are those of any instant between the two rounds.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use futures::future::try_join_all;
 use keyspace::command::Access;
@@ -14,6 +12,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::knobs;
 use sagedb_base::limits::PIPELINE_UNITS_MAX;
 use sagedb_base::planted::{self, Bug};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::redis::{Exec, Invocation, Unit};
 use sagedb_types::ids::GroupId;
 use sagedb_types::key::Key;
@@ -45,7 +44,7 @@ struct Assembly {
 /// The first round for some units.
 #[derive(Default)]
 struct Plan {
-    shares: BTreeMap<GroupId, Share>,
+    shares: SmallMap<GroupId, Share>,
     /// For each unit, those of its commands.
     assemblies: Vec<Vec<Assembly>>,
 }
@@ -133,7 +132,7 @@ impl Router {
         }
 
         let reads = shares.iter().map(|(group, share)| self.read_share(origin, *group, share));
-        let mut parts = BTreeMap::new();
+        let mut parts = SmallMap::new();
         let mut checks = Vec::new();
         for ((group, share), read) in shares.iter().zip(try_join_all(reads).await?) {
             parts.insert(*group, read.replies.into_iter());

@@ -1,12 +1,11 @@
 //! Splits a multi-key command that spans groups into commands of one group each, so that no value
 //! has to leave its group.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use keyspace::redis::error::CommandError;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::redis::{Invocation, UnitResult};
 use sagedb_types::ids::GroupId;
 
@@ -86,7 +85,7 @@ pub(super) fn split(ring: &RingSnapshot, call: &Invocation) -> Option<Split> {
 fn per_group(ring: &RingSnapshot, call: &Invocation) -> Option<(Vec<Invocation>, Vec<usize>)> {
     let (name, keys) = call.args.split_first()?;
     let mut shares: Vec<Vec<Bytes>> = Vec::new();
-    let mut index_of: BTreeMap<GroupId, usize> = BTreeMap::new();
+    let mut index_of: SmallMap<GroupId, usize> = SmallMap::new();
     let mut indexes = Vec::with_capacity(keys.len());
     for key in keys {
         let group = ring.owner(&names::key(call.database, key).ok()?).id;

@@ -14,8 +14,9 @@
 //! A replica with data ignores answers from outside its group ([`FormationView::answers`]), and
 //! only the leader of the group, or a copy of its only member, can make its process end.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::Identity;
 use sagedb_protocol::versions;
 use sagedb_types::http::members::{NO_REPLICA, add_command};
@@ -123,7 +124,7 @@ pub(crate) fn next_formation_step(view: &FormationView) -> (FormationStep, Vec<S
     }
 
     // Several listed URLs may lead to one replica, or to this one. Count each other replica once.
-    let answered: BTreeMap<NodeId, &Identity> = view
+    let answered: SmallMap<NodeId, &Identity> = view
         .answers()
         .filter_map(|(_, answer)| answer.ok())
         .filter(|identity| identity.member.node != me.member.node)
@@ -294,7 +295,7 @@ pub(crate) fn check_not_old_copy(me: &Me, leader: &Identity) -> Result<(), Strin
 /// # Errors
 /// If it is not known where all of them are. Then the replica must not stand for election: it could
 /// win and leave the old URL of a member in the log.
-pub(crate) fn locate(view: &FormationView) -> Result<BTreeMap<NodeId, String>, String> {
+pub(crate) fn locate(view: &FormationView) -> Result<SmallMap<NodeId, String>, String> {
     let me = &view.me;
     let answering_url = |node: NodeId| {
         let mut answers = view.answers().filter_map(|(_, answer)| answer.ok());
@@ -302,7 +303,7 @@ pub(crate) fn locate(view: &FormationView) -> Result<BTreeMap<NodeId, String>, S
     };
     let is_silent = |url: &String| view.answers().any(|(at, answer)| at == url && answer.is_err());
 
-    let mut urls = BTreeMap::new();
+    let mut urls = SmallMap::new();
     for Member { node, url } in &me.members {
         let found = if *node == me.member.node {
             me.member.url.clone()

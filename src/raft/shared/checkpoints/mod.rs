@@ -8,12 +8,13 @@
 //!
 //! This module only decides. `raft::tasks::comparison` queries the other replicas and acts.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sagedb_base::limits::{CHECKPOINT_ENTRIES, CHECKPOINTS_MAX};
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::peer::{Checkpoint, Checkpoints};
 use sagedb_types::ids::{Index, NodeId};
 
@@ -109,14 +110,14 @@ pub(crate) struct MajorityVerdict {
 pub(crate) fn judge_replica(
     me: NodeId,
     mine: &Checkpoints,
-    others: &BTreeMap<NodeId, Checkpoints>,
+    others: &SmallMap<NodeId, Checkpoints>,
     voters: &[BTreeSet<NodeId>],
 ) -> MajorityVerdict {
     let mut verdict = MajorityVerdict::default();
     for own in &mine.taken {
         // Collect the comparable checkpoints of all replicas at this index.
         let index = own.id.index;
-        let mut reported = BTreeMap::new();
+        let mut reported = SmallMap::new();
         reported.insert(me, *own);
         for (node, theirs) in others {
             if *node != me
@@ -145,7 +146,7 @@ pub(crate) fn judge_replica(
 /// Whether a majority of each set of voters has reported this checkpoint.
 fn is_majority(
     checkpoint: Checkpoint,
-    reported: &BTreeMap<NodeId, Checkpoint>,
+    reported: &SmallMap<NodeId, Checkpoint>,
     voters: &[BTreeSet<NodeId>],
 ) -> bool {
     let agrees = |node: &&NodeId| reported.get(node) == Some(&checkpoint);

@@ -1,10 +1,10 @@
 //! Keeps the health of the other members current, and probes a leader that may have ended.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sagedb_base::limits::DIAL_WAIT;
 use sagedb_base::runtime;
+use sagedb_base::small::SmallMap;
 use sagedb_rpc::CallError;
 use sagedb_types::deadline::Deadline;
 use sagedb_types::ids::{NodeId, Vote};
@@ -26,7 +26,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(5);
 /// Keeps a task for each other member, so that a silent one delays no other.
 pub(super) async fn ping_members(replica: &Replica) {
     let group = &replica.group;
-    let mut tasks = BTreeMap::new();
+    let mut tasks = SmallMap::new();
     loop {
         let mut members = group.members();
         members.retain(|member| member.node != group.me.node);

@@ -1,10 +1,10 @@
 //! Reports changes of the leader, the members and the ring, and outages: in the log, the metrics
 //! and the telemetry.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sagedb_base::logs::outage::{Notice, Outage};
+use sagedb_base::small::SmallMap;
 use sagedb_types::host;
 use sagedb_types::http::telemetry::ClusterEventKind;
 use sagedb_types::ids::{NodeId, Term, Vote};
@@ -23,7 +23,7 @@ pub(super) struct Reports {
     /// The last term in which this replica has stood for election, or else its term at the start.
     stood_in: Term,
     /// Each member's URL, and whether it votes.
-    members: BTreeMap<NodeId, (String, bool)>,
+    members: SmallMap<NodeId, (String, bool)>,
     /// The last claim of the group, with the ring.
     claim: Option<Arc<Claim>>,
     outage: Outage,
@@ -36,7 +36,7 @@ impl Reports {
             replica,
             leader: None,
             stood_in,
-            members: BTreeMap::new(),
+            members: SmallMap::new(),
             claim: None,
             outage: Outage::default(),
         }

@@ -4,7 +4,7 @@
 //! nothing. Otherwise it refreshes the health of all groups of the node. Nodes with the same groups
 //! compute the same next move from that, and only the node that leads that group executes it.
 
-use futures::future::join_all;
+use sagedb_base::runtime::join_all;
 use tokio::time::sleep;
 
 use crate::raft::leadership::TICK;

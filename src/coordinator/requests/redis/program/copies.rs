@@ -1,6 +1,6 @@
 //! Executes a command in the coordinator, on copies of its keys and on listings of the groups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use keyspace::Effect;
 use keyspace::redis::names;
 use keyspace::redis::reply::Reply;
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Survey, Work, WorkResult};
 use sagedb_protocol::redis::{Invocation, Unit};
 use sagedb_protocol::versions::ATOMIC_FLUSHES;
@@ -145,7 +146,7 @@ impl Program<'_> {
         let ring = Arc::clone(&self.transaction.ring);
         let owners = ring.owners_of(span).ok_or_else(|| Error::from(ring.wrong_shard()))?;
 
-        let mut steps = BTreeMap::new();
+        let mut steps = SmallMap::new();
         for owner in owners.iter().filter(|owner| !owner.ranges.is_empty()) {
             let work = if owner.group.level() >= ATOMIC_FLUSHES {
                 RedisWork::Survey { span: span.clone(), want, owner_since: owner.since }

@@ -15,7 +15,7 @@
 
 mod copies;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,7 @@ use keyspace::redis::reply::Reply;
 use sagedb_base::limits::{
     CROSS_SHARD_TIME_MAX, EXECUTION_TIME_MAX, INLINE_TIME_MAX, REPLY_BYTES_MAX,
 };
+use sagedb_base::small::SmallMap;
 use sagedb_protocol::cross_shard::{RedisWork, Work, WorkResult};
 use sagedb_protocol::redis::{Exec, Invocation, RedisClient, Unit};
 use sagedb_protocol::versions::ORDERED_PIPELINES;
@@ -161,7 +162,7 @@ impl<'a> Program<'a> {
 
     /// Locks the declared keys, unless that has happened.
     pub(super) async fn lock(&mut self) -> Result<(), TxnStop> {
-        self.send(BTreeMap::new()).await.map(drop)
+        self.send(SmallMap::new()).await.map(drop)
     }
 
     /// Executes units in order, and returns their replies.
@@ -557,7 +558,7 @@ impl<'a> Program<'a> {
         let order: Vec<GroupId> = units.iter().map(|unit| self.group_of(&unit.keys())).collect();
         let groups = self.by_group(units, Unit::keys);
 
-        let mut replies = BTreeMap::new();
+        let mut replies = SmallMap::new();
         let is_plain = self.has_plain_units && self.transaction.ring.level() >= ORDERED_PIPELINES;
         let work = if is_plain { RedisWork::PlainUnits } else { RedisWork::Units };
         for (group, result) in self.step(groups, work, self.allows_oom).await? {
@@ -607,9 +608,9 @@ impl<'a> Program<'a> {
         groups: ByGroup<T>,
         work: impl Fn(Vec<T>) -> RedisWork,
         allows_oom: bool,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
         if groups.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(SmallMap::new());
         }
 
         let steps = groups.into_iter().map(|(group, (lock, own))| {
@@ -624,8 +625,8 @@ impl<'a> Program<'a> {
     /// Executes steps, and locks the declared keys unless that has happened.
     async fn send(
         &mut self,
-        steps: BTreeMap<GroupId, GroupStep>,
-    ) -> Result<BTreeMap<GroupId, WorkResult>, TxnStop> {
+        steps: SmallMap<GroupId, GroupStep>,
+    ) -> Result<SmallMap<GroupId, WorkResult>, TxnStop> {
         let sent = host::now();
         let is_first = !self.transaction.has_begun();
         let results = self.transaction.step(steps).await?;
@@ -646,7 +647,7 @@ impl<'a> Program<'a> {
 }
 
 /// The keys to lock in each group, and its share of some work.
-type ByGroup<T> = BTreeMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
+type ByGroup<T> = SmallMap<GroupId, (BTreeSet<Key>, Vec<T>)>;
 
 fn unit_of(call: Invocation, is_kept: bool) -> Unit {
     if is_kept { Unit::Pop(call) } else { Unit::Call(call) }
