@@ -254,8 +254,8 @@ fn a_snapshot_that_does_not_fit_leaves_space_for_deletes() {
         let mut world = World::new();
         let flags = ["--min-free-disk", "64MiB", "--snapshot-log-size", "110MiB"];
         let mut group = world.group("group", 1, &flags);
-        // Space for the log and for the reserve, but not for a snapshot of that log.
-        let _mounted = Mounted::new(group.data(0), "200m");
+        // Space for the log, its next segment and the reserve, but not for a snapshot of that log.
+        let _mounted = Mounted::new(group.data(0), "216m");
         group.start_all();
         group.until_ready().await;
         let coordinator = world.start_coordinator([&group]).await;
