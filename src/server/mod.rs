@@ -33,13 +33,15 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse, select_all};
 use parking_lot::Mutex;
-use sagedb_base::limits::VALUE_BYTES_DEFAULT;
+use sagedb_base::limits::{REQUEST_TIMEOUT_DEFAULT, VALUE_BYTES_DEFAULT};
 use sagedb_base::program;
 use sagedb_base::runtime::{self, join_all};
 use sagedb_base::tls::TlsFiles;
 use sagedb_rpc::{Dialer, PeerGate, PeerSecret};
+use sagedb_types::deadline::Deadline;
 use sagedb_types::http::DATA_OPENING;
 use sagedb_types::http::telemetry::ClusterEventKind;
+use sagedb_types::kv::consistency::Consistency;
 use sagedb_types::url::{node_of, path_of};
 use sagedb_users::Users;
 use tokio::signal::unix::{SignalKind, signal};
@@ -212,6 +214,7 @@ pub(crate) struct RunningServer {
     replicas: Vec<Hosted>,
     coordinator: Option<Arc<Coordinator>>,
     redis: Option<Arc<RespServer>>,
+    users: Arc<Users>,
     /// Whether the server has cluster ports, which need a ring that hashes keys to slots.
     needs_slots: bool,
     /// Fails if the node has to start again with other shards.
@@ -320,17 +323,18 @@ impl RunningServer {
         // Keep the users up to date. A coordinator has further background work.
         let own = coordinator.clone();
         let counters = port.api.counters.clone();
+        let polled = Arc::clone(&users);
         runtime::spawn(stopping.clone().run_until_cancelled_owned(async move {
-            let Some(coordinator) = own else { return users.poll().await };
+            let Some(coordinator) = own else { return polled.poll().await };
             tokio::join!(
-                users.poll(),
-                users.store_seed(options.access.reseeds_users),
+                polled.poll(),
+                polled.store_seed(options.access.reseeds_users),
                 sampler::run(&counters, &telemetry),
                 coordinator.monitor(),
             );
         }));
 
-        Ok(Self { http, replicas, coordinator, redis, needs_slots, learning, stopping })
+        Ok(Self { http, replicas, coordinator, redis, users, needs_slots, learning, stopping })
     }
 
     /// Waits until the server can't continue, and returns the reason. Can be cancelled and called
@@ -357,10 +361,16 @@ impl RunningServer {
     /// their new URLs.
     pub(crate) fn ready(&self) -> impl Future<Output = ()> + use<> {
         let coordinator = self.coordinator.clone();
+        let users = Arc::clone(&self.users);
         let moves = join_all(self.replicas.iter().map(Hosted::until_move_is_committed));
         async move {
             if let Some(coordinator) = coordinator {
                 coordinator.until_ready().await;
+
+                // Until it knows its users, a lone server refuses peers. A copy of its data would
+                // take that for its absence. After a failure, the polling of the users goes on.
+                let deadline = Deadline::after(REQUEST_TIMEOUT_DEFAULT);
+                users.load(Consistency::Linearizable, deadline).await.ok();
             }
             moves.await;
         }
